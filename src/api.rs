@@ -19,6 +19,7 @@ pub mod rescue;
 pub mod routes;
 pub mod shared;
 pub mod status;
+pub mod tasks;
 pub mod timeline;
 pub mod transfer;
 pub mod update;

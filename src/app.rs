@@ -18,9 +18,9 @@ use crate::cli::bundle::BundleCommand;
 use crate::cli::output::{Done, Failure};
 use crate::cli::place::{ConfigCommand, RunArguments};
 use crate::cli::{
-    Arguments, Command, admin, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor, events,
-    install, kv, load, logs, output, place, plan, recover, rescue as rescue_command, shared, status, timeline,
-    transfer, update,
+    Arguments, Command, admin, alone, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
+    events, install, kv, load, logs, output, place, plan, recover, rescue as rescue_command, shared, status, tasks,
+    timeline, transfer, update,
 };
 use crate::config::{Config, JOIN_FILE};
 use crate::console;
@@ -77,6 +77,9 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
     Logs::new().listen("warn");
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+    if let Command::Alone(options) = &arguments.command {
+        return runtime.block_on(alone::alone(options, &arguments.global));
+    }
     runtime.block_on(run_client(arguments, &arguments.command)).map(|()| Exit::Ok.code())
 }
 
@@ -87,7 +90,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         connect::connect(&arguments.global, &config)
     };
     match command {
-        Command::Run(_) => Ok(()),
+        Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,
         Command::Uninstall(options) => install::uninstall(options),
         Command::Dev(options) => dev::dev(options, &arguments.global).await,
@@ -122,6 +125,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Backup(options) => backup::make(&client()?, options).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
+        Command::Task(command) => tasks::task(&client()?, command, as_json).await,
+        Command::Programs => tasks::programs(&client()?, as_json).await,
         Command::Load(options) => load::load(&client()?, options, as_json).await,
         Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
         Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
@@ -390,11 +395,12 @@ async fn serve(
         worker::vital("serve", listeners.serve(route::assemble(node.clone(), faces()), Some(node.clone()), stopped));
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
-        () = node.switches_release() => {
-            handover::leave(&spare);
-            Exit::Switched
-        }
+        () = node.switches_release() => Exit::Switched,
     };
+    node.finish_calls().await;
+    if exit == Exit::Switched {
+        handover::leave(&spare);
+    }
     drop(spare);
     reloading.abort();
     tracing::info!("stopping: requests in flight are finished");
@@ -454,6 +460,7 @@ fn keep_all(node: &Node) {
     kept("black box", node, Node::keep_box);
     kept("operators", node, Node::keep_operators);
     kept("updates", node, Node::keep_updates);
+    kept("tasks", node, Node::keep_tasks);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }

@@ -9,6 +9,7 @@ use crate::base::exit::Exit;
 use crate::cli::output::Failure;
 
 pub mod admin;
+pub mod alone;
 pub mod audit;
 pub mod backup;
 pub mod bucket;
@@ -34,6 +35,7 @@ pub mod rescue;
 pub mod secret;
 pub mod shared;
 pub mod status;
+pub mod tasks;
 pub mod timeline;
 pub mod transfer;
 pub mod trust;
@@ -105,7 +107,7 @@ impl Global {
 }
 
 /// Commands by purpose. Help shows them so.
-const GROUPS: [(&str, &[&str]); 6] = [
+const GROUPS: [(&str, &[&str]); 7] = [
     ("Run", &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "version"]),
     (
         "Look",
@@ -125,6 +127,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Data", &["bucket", "kv", "import", "export", "backup", "restore", "load"]),
+    ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update"]),
     ("Repair", &["doctor", "rescue", "recover"]),
@@ -244,6 +247,13 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<update::UpdateCommand>,
     },
+    /// Run a command on one machine at a time; another takes over if it fails
+    Alone(alone::AloneArguments),
+    /// Jobs that run by a schedule, once for the whole cluster
+    #[command(subcommand)]
+    Task(tasks::TaskCommand),
+    /// Programs that run tasks or stand by for them
+    Programs,
     /// Measure how fast the cluster is
     Load(load::LoadArguments),
     /// Make, list and remove tokens of devices and programs

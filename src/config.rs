@@ -71,10 +71,11 @@ const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
 /// Before the name of every variable.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
 /// Variables of ours that are not configuration of a node.
-const OTHER_VARIABLES: [&str; 17] = [
+const OTHER_VARIABLES: [&str; 18] = [
     "RINGFORT_URL",
     "RINGFORT_TOKEN",
     "RINGFORT_CA",
+    "RINGFORT_FENCE",
     "RINGFORT_WORKER_OF",
     "RINGFORT_DECK",
     "RINGFORT_COURIER",
@@ -274,6 +275,12 @@ impl Config {
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         words(self.value("names")).map(str::to_owned).collect()
+    }
+
+    /// `HOST:PORT` of what tasks may call besides this machine.
+    #[must_use]
+    pub fn may_call(&self) -> Vec<String> {
+        words(self.value("may_call")).map(str::to_owned).collect()
     }
 
     /// The customer's certificate and key, where both are named.

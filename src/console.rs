@@ -34,6 +34,7 @@ pub mod ring;
 pub mod settings;
 pub mod show;
 pub mod support;
+pub mod tasks;
 pub mod theme;
 mod under_path;
 pub mod upload;
@@ -120,6 +121,9 @@ const ROUTES: &[Route] = &[
     }),
     Route::new("POST", data::KEEP, Need::Data, "Keep one of several values", || post(data::edit::keep)),
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
+    Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
+    Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),
+    Route::new("POST", tasks::ACTION, Need::Operate, "Run a task now, pause or resume it", || post(tasks::act)),
     Route::new("GET", live::PATH, Need::Observe, "Events that keep an open page live", || get(live::stream)),
     Route::new("GET", "/sign-in", Need::Nothing, "The way in", || get(login::ask)),
     Route::new("POST", "/sign-in", Need::Nothing, "Sign in with name and password", || post(login::sign_in)),

@@ -1,6 +1,7 @@
 //! Floor 2: the network below the faces: how nodes speak with each other, and how names become addresses. The only floor
 //! that opens peer sockets.
 
+pub mod call;
 pub mod interfaces;
 mod neighbours;
 pub mod peer;

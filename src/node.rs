@@ -52,6 +52,7 @@ use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
 use crate::node::kv::requests::OpIds;
 use crate::node::settings::{ReloadWish, Settings};
+use crate::node::tasks::Dispatchers;
 use crate::node::update::Updates;
 use crate::proto::control::State;
 use crate::store::identity::Identity;
@@ -66,6 +67,7 @@ pub mod error;
 pub mod kv;
 pub mod open;
 pub mod settings;
+pub mod tasks;
 pub mod update;
 pub mod worker;
 
@@ -113,6 +115,7 @@ struct Inner {
     answered: Answered,
     backups: Backups,
     updates: Updates,
+    tasks: Dispatchers,
     bundles: Bundles,
     support: Support,
     mail: Mail,

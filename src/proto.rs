@@ -7,3 +7,4 @@ pub mod diagnostics;
 pub mod kv;
 pub mod message;
 pub mod mutant;
+pub mod tasks;

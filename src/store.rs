@@ -15,3 +15,4 @@ pub mod partition;
 pub mod roots;
 pub mod slots;
 pub mod space;
+pub mod tasks;

@@ -19,6 +19,7 @@ mod inside;
 mod logs;
 mod operations;
 mod schemas;
+mod tasks;
 mod timeline;
 
 use operations::{Content, Described};
@@ -226,6 +227,10 @@ mod tests {
                 "/v1/ring/resume",
                 "/v1/update/{order}",
                 "/v1/mail/test",
+                "/v1/tasks/{name}/run",
+                "/v1/tasks/{name}/pause",
+                "/v1/tasks/{name}/resume",
+                "/v1/tasks/{name}/take",
                 "/v1/debug/bundles/{id}/send",
             ];
             let bare = bare.contains(&route.path);

@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 
 use crate::api::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, events, kv, logs, nodes, openapi, rescue,
-    shared, status, timeline, transfer, update,
+    shared, status, tasks, timeline, transfer, update,
 };
 use crate::http::reach::Touches;
 use crate::http::route;
@@ -89,6 +89,23 @@ pub const ROUTES: &[Route] = &[
     Route::new("GET", "/v1/backups", Need::Observe, "Backups that this node made by itself", || get(backup::list)),
     Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of them", || get(backup::fetch)),
     Route::new("POST", "/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", || post(backup::restore)),
+    Route::new("GET", "/v1/tasks", Need::Observe, "All tasks, with their next and last run", || get(tasks::list)),
+    Route::new("GET", "/v1/tasks/{name}", Need::Observe, "One task", || get(tasks::show)),
+    Route::new("PUT", "/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", || {
+        put(tasks::define)
+    }),
+    Route::new("DELETE", "/v1/tasks/{name}", Need::Operate, "Remove a task", || delete(tasks::remove)),
+    Route::new("GET", "/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", || {
+        get(tasks::runs)
+    }),
+    Route::new("POST", "/v1/tasks/{name}/run", Need::Operate, "Start a run now", || post(tasks::act)),
+    Route::new("POST", "/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", || post(tasks::act)),
+    Route::new("POST", "/v1/tasks/{name}/resume", Need::Operate, "End a pause", || post(tasks::act)),
+    Route::new("POST", "/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", || post(tasks::take)),
+    Route::new("POST", "/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", || post(tasks::beat)),
+    Route::new("POST", "/v1/tasks/{name}/done", Need::Data, "Report the end of a try", || post(tasks::done)),
+    Route::new("GET", "/v1/programs", Need::Observe, "Programs that send heartbeats", || get(tasks::programs)),
+    Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || put(tasks::beat_program)),
     Route::new("GET", "/v1/status", Need::Observe, "This node in one view", || get(status::status)),
     Route::new("GET", "/v1/config", Need::Observe, "The configuration, and where each value came from", || {
         get(config::show)

@@ -206,6 +206,7 @@ impl Live {
             }
         });
         let (config, names) = (entries.collect(), self.in_force.names());
-        self.node.note_settings(Settings { names, config, certificate: self.certificate.clone(), refused: None });
+        let (may_call, certificate) = (self.in_force.may_call(), self.certificate.clone());
+        self.node.note_settings(Settings { names, may_call, config, certificate, refused: None });
     }
 }

@@ -9,6 +9,7 @@ mod crashes;
 mod files;
 mod peers;
 mod repair;
+mod tasks;
 
 pub use alarms::*;
 pub use books::*;
@@ -17,6 +18,7 @@ pub use crashes::*;
 pub use files::*;
 pub use peers::*;
 pub use repair::*;
+pub use tasks::*;
 
 /// Partitions of the ring. A power of two so that a partition is the top byte of a hash; 256 leaves about 28 per
 /// owner at nine nodes, enough for an even spread, few enough that a scan over all of them stays cheap.

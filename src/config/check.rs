@@ -22,6 +22,11 @@ pub(super) fn check_advertise(value: &str) -> Result<(), String> {
     words(value).all(good).then_some(()).ok_or_else(reason)
 }
 
+pub(super) fn check_may_call(value: &str) -> Result<(), String> {
+    let wrong = words(value).find(|word| !is_address(word));
+    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST:PORT, such as erp.example:443")))
+}
+
 pub(super) fn check_layout_commit(value: &str) -> Result<(), String> {
     let good = ["", "auto", "manual"].contains(&value);
     good.then_some(()).ok_or_else(|| format!("`{value}` is neither auto nor manual"))

@@ -2,8 +2,8 @@
 
 use crate::config::check::{
     check_advertise, check_any, check_backup_every, check_backup_keep, check_layout_commit, check_listen, check_log,
-    check_name, check_names, check_node_name, check_path, check_path_or_empty, check_peer_listen, check_relay,
-    check_size, check_support_key, check_truth, check_url_or_empty, check_weight,
+    check_may_call, check_name, check_names, check_node_name, check_path, check_path_or_empty, check_peer_listen,
+    check_relay, check_size, check_support_key, check_truth, check_url_or_empty, check_weight,
 };
 
 /// A key of the configuration.
@@ -18,7 +18,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 31] = [
+pub(super) const KEYS: [KeyDefinition; 32] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -228,6 +228,13 @@ pub(super) const KEYS: [KeyDefinition; 31] = [
         help: "the AgentX socket of this machine's snmpd, such as /var/agentx/master; default: no SNMP",
         live: false,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "may_call",
+        default: "",
+        help: "what tasks may call besides this machine: HOST:PORT; comma-separated",
+        live: true,
+        check: check_may_call,
     },
     KeyDefinition {
         name: "log",

@@ -20,7 +20,7 @@ use crate::console::inside::{convergence, runtime, timeline};
 use crate::console::members::one;
 use crate::console::page::{Answer, Page, Refused, Section, Visit};
 use crate::console::settings::updates;
-use crate::console::{activity, crashes, logs, members, overview, ring};
+use crate::console::{activity, crashes, logs, members, overview, ring, tasks};
 use crate::http;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
@@ -64,6 +64,8 @@ enum View {
     Timeline(timeline::Choice),
     /// `/activity`: what it asks for.
     Activity(activity::Search),
+    /// `/tasks`, or one task; with its buttons where whoever looks may press them.
+    Tasks(Option<String>, bool),
 }
 
 impl View {
@@ -79,6 +81,7 @@ impl View {
             Some("ring") => (Self::Ring(ring::Choice::of(&named)?, may(Need::Operate)), &["view", "p", "node"]),
             Some("convergence") => (Self::Convergence, &["view"]),
             Some("updates") => (Self::Updates(may(Need::Admin)), &["view"]),
+            Some("tasks") => (Self::Tasks(named.text("id")?.map(str::to_owned), may(Need::Operate)), &["view", "id"]),
             Some("runtime") => (Self::Runtime(named.number("node")?), &["view", "node"]),
             Some("inside") => (Self::Within(named.number("node")?.unwrap_or_default()), &["view", "node"]),
             Some("logs") => return Self::of_logs(uri),
@@ -89,7 +92,7 @@ impl View {
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {
                 let detail = "`view` is not one of: overview, members, member, ring, convergence, updates, runtime, inside, \
-                     logs, timeline, crashes, activity";
+                     logs, timeline, crashes, activity, tasks";
                 return Err(Refused(Problem::bad_request("bad_parameter", detail)));
             }
         };
@@ -111,6 +114,9 @@ impl View {
     async fn ask(&self, node: &Node) -> Option<(&'static str, Arc<str>)> {
         if let Self::Overview(range) = self {
             return Some(("overview", overview::live(node, *range).await.render().ok()?.into()));
+        }
+        if let Self::Tasks(name, may) = self {
+            return Some(("tasks", Box::pin(tasks::live(node, name.as_deref(), *may)).await?.into()));
         }
         if let Self::Activity(search) = self {
             return Some(("activity", activity::live(node, search.clone()).await.render().ok()?.into()));
@@ -137,6 +143,7 @@ impl View {
             Self::Frame
             | Self::Overview(..)
             | Self::Activity(_)
+            | Self::Tasks(..)
             | Self::Logs(_)
             | Self::Timeline(_)
             | Self::Crashes(_) => return None,

@@ -144,11 +144,12 @@ const MENU: [Entry; 6] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 16] = [
+const TABS: [Entry; 17] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
+    entry(Section::Activity, "Tasks", "/tasks", Need::Observe),
     entry(Section::Activity, "Timeline", "/timeline", Need::Observe),
     entry(Section::Activity, "Logs", "/logs", Need::Observe),
     entry(Section::Activity, "Crashes", "/crashes", Need::Observe),

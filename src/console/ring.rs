@@ -251,7 +251,7 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     let view = view(node, choice, visit.caller.may(Need::Operate));
     // Names of buckets are for those who may see them.
     let buckets = if visit.caller.may(Need::ReadData) {
-        node.state().buckets.keys().take(MEMBERS_ROWS_MAX).cloned().collect()
+        node.state().user_buckets().take(MEMBERS_ROWS_MAX).map(|(name, _)| name.clone()).collect()
     } else {
         Vec::new()
     };

@@ -233,6 +233,14 @@ impl Group {
         self.0.leader().filter(|_| self.0.hears_leader()).map(NodeId)
     }
 
+    /// The ballot under which this node leads, and how long ago a majority confirmed that ballot.
+    #[must_use]
+    pub fn lead(&self) -> Option<(Ballot, Duration)> {
+        let (ballot, now) = (self.0.leads()?, time::mono());
+        let held = self.0.matched.held_since(ballot, &self.0.members(), now)?;
+        Some((ballot, now.saturating_duration_since(held)))
+    }
+
     /// The voters, as far as this node knows; in the middle of a change those that are to be.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {

@@ -11,6 +11,7 @@ use crate::node::error::NodeError;
 use crate::proto::control::Refused;
 use crate::proto::kv::key::KeyError;
 use crate::proto::kv::object::apply::Refusal;
+use crate::proto::tasks::TaskError;
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
@@ -219,6 +220,29 @@ fn not_so(refused: &Refused, detail: String) -> Problem {
         Refused::StillMember(_) => (StatusCode::CONFLICT, "still_member"),
         Refused::OldGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
         Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
+        Refused::Task(error) => return of_task(error, detail),
     };
     Problem::new(status, code, detail)
+}
+
+fn of_task(error: &TaskError, detail: String) -> Problem {
+    let (status, code) = match error {
+        TaskError::NotFound(_) => (StatusCode::NOT_FOUND, "no_such_task"),
+        TaskError::Invalid { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
+        TaskError::Full { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "limit_reached"),
+        TaskError::Conflict { .. } | TaskError::Stale => (StatusCode::CONFLICT, "task_conflict"),
+        TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
+        TaskError::OldRelease(_) => (StatusCode::CONFLICT, "old_release"),
+        TaskError::Fenced { latest, .. } => {
+            let members = Map::from_iter([("fence".to_owned(), (*latest).into())]);
+            return Problem { members, ..Problem::new(StatusCode::CONFLICT, "fenced", detail) };
+        }
+    };
+    Problem::new(status, code, detail)
+}
+
+impl From<TaskError> for Problem {
+    fn from(error: TaskError) -> Self {
+        NodeError::from(error).into()
+    }
 }

@@ -10,6 +10,7 @@ use crate::proto::kv::causal::token::BadContext;
 use crate::proto::kv::key::KeyError;
 use crate::proto::kv::object::BadContentType;
 use crate::proto::kv::object::apply::Refusal;
+use crate::proto::tasks::TaskError;
 use crate::store::partition::StoreError;
 
 /// Why the door refuses.
@@ -219,5 +220,11 @@ impl From<ProposeError> for NodeError {
             ProposeError::Unavailable { reason } => Self::NoControl { reason },
             ProposeError::Unknown => Self::Unknown,
         }
+    }
+}
+
+impl From<TaskError> for NodeError {
+    fn from(error: TaskError) -> Self {
+        Self::Control(error.into())
     }
 }

@@ -50,6 +50,7 @@ use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
 use crate::node::kv::requests::OpIds;
+use crate::node::tasks::Dispatchers;
 use crate::node::update::{UpdateOptions, Updates};
 use crate::node::{Cluster, Inner, Node, Who};
 use crate::proto::cluster::durability::Pledge;
@@ -313,6 +314,7 @@ fn assemble(
         store,
         cluster,
         clock,
+        tasks: Dispatchers::open(consensus.clone(), options.data.clone()),
         consensus,
         context_secret,
         ops,

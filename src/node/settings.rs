@@ -36,6 +36,8 @@ pub struct ConfigEntry {
 pub struct Settings {
     /// Names of this node besides its own, as configured.
     pub names: Vec<String>,
+    /// `HOST:PORT` of what tasks may call besides this machine.
+    pub may_call: Vec<String>,
     pub config: Vec<ConfigEntry>,
     /// What is shown to clients; none where nothing speaks HTTPS.
     pub certificate: Option<CertificateView>,

@@ -23,6 +23,8 @@ use crate::proto::control::members::{Change, Invite, LayoutCommit, Member};
 use crate::proto::control::part::Pause;
 use crate::proto::control::update::{Update, UpdateCommand};
 use crate::proto::kv::bucket::{Definition, OutOfRange, Word, word};
+use crate::proto::tasks::TaskError;
+use crate::proto::tasks::state::{TaskCommand, Tasks};
 
 mod buckets;
 pub mod bytes;
@@ -32,6 +34,7 @@ pub mod members;
 pub mod part;
 mod people;
 pub mod recovery;
+mod tasks;
 pub mod update;
 pub mod voters;
 mod words;
@@ -95,6 +98,7 @@ pub type SessionKey = [u8; 32];
 /// The whole control state. Every node holds a copy and reads it locally. Cheap to clone: what a command leaves alone is
 /// shared by the states before and after it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct State {
     /// Set by the first command, never changed.
     pub birth: Option<Birth>,
@@ -136,6 +140,9 @@ pub struct State {
     pub pause: Option<Pause>,
     #[serde(with = "update::at_the_end")]
     pub update: Update,
+    /// Written by the `Serialize` in `tasks.rs`.
+    #[serde(skip_serializing, deserialize_with = "tasks::or_none")]
+    pub tasks: Shared<Tasks>,
 }
 
 /// How a cluster begins.
@@ -260,6 +267,7 @@ pub enum Command {
     },
     /// Concerns the update to another release.
     Update(UpdateCommand),
+    Task(TaskCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -385,6 +393,8 @@ pub enum Refused {
     /// For people.
     #[error("{0}; nothing was changed")]
     Update(String),
+    #[error(transparent)]
+    Task(#[from] TaskError),
 }
 
 impl State {
@@ -433,6 +443,7 @@ impl State {
             }
             Command::Recovered { .. } => Ok(Applied::Unchanged),
             Command::Update(command) => self.update(command),
+            Command::Task(command) => self.apply_to_tasks(command),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

@@ -19,6 +19,7 @@ use crate::proto::kv::key::IndexKey;
 use crate::proto::kv::object::apply::Refusal;
 use crate::proto::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::proto::kv::rows;
+use crate::proto::tasks::scheduler::{TaskRequest, TaskResponse};
 
 /// The format of questions and answers. With the second they carry a stamp.
 const VERSION: u8 = 2;
@@ -177,6 +178,8 @@ pub enum Request {
     },
     /// What do you know about what went wrong? Answered in every state.
     Diagnosis(Box<DiagnosisRequest>),
+    /// For the scheduler of tasks, on the leader of the control group.
+    Task(Box<TaskRequest>),
 }
 
 /// A question.
@@ -270,6 +273,7 @@ pub enum Response {
     Removed,
     /// What is known of it.
     Diagnosis(Box<Found>),
+    Task(Box<TaskResponse>),
 }
 
 /// An answer.
@@ -420,7 +424,9 @@ impl RequestFrame {
             | Request::DigestsOf { partition, .. }
             | Request::Tombstones { partition, .. }
             | Request::Purge { partition, .. } => Some(*partition),
-            Request::Rows(_) | Request::Roots { .. } | Request::Remember | Request::Diagnosis(_) => None,
+            Request::Rows(_) | Request::Roots { .. } | Request::Remember | Request::Diagnosis(_) | Request::Task(_) => {
+                None
+            }
         }
     }
 }

@@ -34,6 +34,14 @@ pub enum Mutant {
     CollectATombstoneEarly,
     /// What anti-entropy brings takes the place of what is there.
     RepairOverwrites,
+    /// A decision about a task counts although a later leader has announced itself.
+    ObeyADeposedLeader,
+    /// A decision about a task counts although the task has changed since.
+    DecideOnAnOldRevision,
+    /// A try is renewed while the command that takes it away is on its way.
+    RenewARevokedTry,
+    /// A lease counts from now, not from when a majority confirmed the leader.
+    LeaseWithoutAMajority,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -14,7 +14,7 @@ use crate::support::{Node, Reply, call, eventually};
 /// Time for the answer itself, on a machine that does other things too.
 const SLACK: Duration = Duration::from_secs(5);
 
-async fn start(net: &Machines, dir: &Path, number: usize, join: Option<&str>) -> Node {
+pub async fn start(net: &Machines, dir: &Path, number: usize, join: Option<&str>) -> Node {
     let (name, peers) = (format!("n{number}"), net.address(number) + ":7400");
     let words = ["--name", &name, "--listen", "http://127.0.0.1:0", "--peer-listen", &peers];
     let words = [&words[..], &join.map_or(vec![], |token| vec!["--join", token])].concat();
@@ -30,7 +30,7 @@ async fn get_if(node: &Node, path: &str) -> Option<Value> {
     (reply.status == 200).then(|| reply.json())
 }
 
-async fn invite(node: &Node) -> String {
+pub async fn invite(node: &Node) -> String {
     eventually("an invite", async || {
         let made = call(&node.owner(), "POST", "/v1/invites", &[], "{}").await;
         (made.status == 201).then(|| made.json()["token"].as_str().unwrap().to_owned())

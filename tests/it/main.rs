@@ -67,6 +67,7 @@ mod supervised;
 mod support;
 mod surface;
 mod syncs;
+mod tasks;
 mod tidy;
 mod timeline;
 mod tls;

@@ -87,6 +87,10 @@ async fn answers_are_what_the_document_says() {
         ("PUT", "/v1/buckets/airports", json!({ "kind": "lww", "ttl": "30d" })),
         ("PUT", "/v1/kv/airports/EDDF", json!({ "iata": "FRA" })),
         ("PUT", "/v1/kv/airports/%FF", json!(1)),
+        ("PUT", "/v1/tasks/airports", json!({ "cron": "@yearly" })),
+        ("POST", "/v1/tasks/airports/run", json!({})),
+        ("POST", "/v1/tasks/airports/take?as=1.10000.worker&wait=9s", json!({})),
+        ("POST", "/v1/tasks/airports/done", json!({ "fence": 1, "outcome": "ok" })),
         ("PUT", "/v1/users/alice", json!({ "scopes": ["admin"], "password": "correct horse battery" })),
         ("POST", "/v1/tokens", json!({ "name": "line-3", "scopes": ["device:write"], "ttl": "1h" })),
     ] {

@@ -451,6 +451,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/backups/restore", "POST", "/v1/restore"),
     ("/settings/updates", "POST", "/v1/update"),
     ("/settings/updates/order", "POST", "/v1/update/{order}"),
+    ("/tasks/{name}/{action}", "POST", "/v1/tasks/{name}/run"),
     ("/support", "POST", "/v1/debug/bundle"),
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];

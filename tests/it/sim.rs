@@ -1,7 +1,7 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
-use ringfort_sim::{ALL_MUTANTS, ElectionTimer, Fault, Mutant, Plan, Promise, run, yardstick};
+use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, Mutant, Plan, Promise, run, tasks, yardstick};
 
 use crate::wire;
 
@@ -14,7 +14,7 @@ const RARE: [Mutant; 2] = [Mutant::CountWhatCameTooLate, Mutant::SyncedBeforeItI
 #[test]
 fn no_seed_breaks_a_promise() {
     let seeds = wire::setting("RINGFORT_SEEDS", 200);
-    let campaign = ElectionTimer::run(0, seeds, None);
+    let campaign = Campaign::run(0, seeds, None);
     println!("{}", campaign.in_words());
     if let Some((_, report)) = &campaign.violation {
         report.trace.iter().for_each(|line| println!("{line}"));
@@ -28,7 +28,7 @@ fn a_thousand_seconds_pass_in_one() {
     // Three nodes, fifty operations a second, and whatever may go wrong with them.
     let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];
     let paces = (0..5).map(|_| {
-        let campaign = ElectionTimer::of(0, 20, None, Some(&rough));
+        let campaign = Campaign::of(0, 20, None, Some(&rough));
         assert!(campaign.violation.is_none(), "{}", campaign.in_words());
         // On a machine that does the yardstick's work in half a second.
         campaign.pace() * yardstick() / 0.5
@@ -55,9 +55,13 @@ fn every_mutant_is_caught() {
         | Mutant::NoWriteBack
         | Mutant::CountAHint
         | Mutant::RepairOverwrites => Promise::Durable,
+        Mutant::ObeyADeposedLeader
+        | Mutant::DecideOnAnOldRevision
+        | Mutant::RenewARevokedTry
+        | Mutant::LeaseWithoutAMajority => panic!("{mutant:?} concerns tasks"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
-        let campaign = ElectionTimer::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
+        let campaign = Campaign::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
         let Some((seed, report)) = &campaign.violation else {
             panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
         };
@@ -88,5 +92,31 @@ fn a_run_whose_fault_never_hits_is_known_for_it() {
             report.missed.is_empty()
         });
         assert!(hit, "{fault:?}");
+    }
+}
+
+#[test]
+fn each_tick_of_a_task_has_one_row_and_each_fence_one_holder() {
+    let mut all = tasks::Counts::new();
+    for seed in 0..2000 {
+        for (what, count) in tasks::run(seed, None).unwrap() {
+            *all.entry(what).or_default() += count;
+        }
+    }
+    println!("{all:?}");
+    // Six faults, five outcomes, elections, tries taken away, and rows.
+    assert!(all["rows of ticks"] >= 100_000 && all.values().filter(|count| **count >= 1000).count() == 14, "{all:?}");
+}
+
+#[test]
+fn every_mutant_of_tasks_is_caught() {
+    for mutant in [
+        Mutant::DecideOnAnOldRevision,
+        Mutant::RenewARevokedTry,
+        Mutant::LeaseWithoutAMajority,
+        Mutant::ObeyADeposedLeader,
+    ] {
+        let broken = (0..2000).find_map(|seed| tasks::run(seed, Some(mutant)).err());
+        println!("{mutant:?}: {}", broken.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
     }
 }

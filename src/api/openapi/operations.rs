@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::{backup, cluster, crashes, inside, logs, schemas, timeline};
+use super::{backup, cluster, crashes, inside, logs, schemas, tasks, timeline};
 use crate::api::routes::KV_KEY;
 use crate::base::limits::{
     AUDIT_PAGE_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, LIST_PAGE_MAX, NAME_BYTES_MAX, VALUE_BYTES_MAX,
@@ -104,6 +104,7 @@ pub fn describe(method: &str, path: &str) -> Option<Described> {
                 .or_else(|| crashes::describe(method, path))
                 .or_else(|| inside::describe(method, path))
                 .or_else(|| logs::describe(method, path))
+                .or_else(|| tasks::describe(method, path))
                 .or_else(|| timeline::describe(method, path));
         }
     })
@@ -300,7 +301,7 @@ fn own_password() -> Described {
     changed
 }
 
-fn removed() -> Described {
+pub(super) fn removed() -> Described {
     plain(vec![
         (204, "Removed", Content::Nothing),
         (400, "The name is not one", Content::Problem),

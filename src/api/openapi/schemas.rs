@@ -42,6 +42,7 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
             "EDDF",
         ),
         "name" if route.starts_with("/v1/buckets/") => (of("bucket_name"), "The bucket", "airports"),
+        "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),
         "name" => (of("name"), "The name", "alice"),
         "id" => (of("text"), "The number or the name", "7"),
         "order" => {

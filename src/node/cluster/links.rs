@@ -168,7 +168,7 @@ impl Node {
 
 /// The loss of how many more machines no request notices, with these there; `None` where nothing is placed.
 pub(in crate::node) fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
-    survives::survives(&state.layout, there, &state.numbers()).strict.map(|margins| margins.machines)
+    survives::survives(&state.layout, there, &state.user_numbers()).strict.map(|margins| margins.machines)
 }
 
 #[cfg(test)]

@@ -123,7 +123,7 @@ impl Node {
     #[must_use]
     pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
         let state = self.state();
-        what_if::attempt(&state.layout, &self.live(), &state.numbers(), change)
+        what_if::attempt(&state.layout, &self.live(), &state.user_numbers(), change)
     }
 
     /// Nodes that own something, with their zone and share.

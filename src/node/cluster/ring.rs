@@ -184,7 +184,7 @@ impl Node {
     pub fn ring(&self) -> RingView {
         let view = self.view();
         let layout: &Layout = &view.state.layout;
-        let stands = standing(layout, &self.live(), &view.state.numbers());
+        let stands = standing(layout, &self.live(), &view.state.user_numbers());
         let partition = |((id, slot), stands): ((PartitionId, &Slot), &Stands)| {
             let next = slot.next.as_ref().map(|next| list_view(&next.list));
             let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
@@ -230,7 +230,7 @@ impl Node {
 
     /// What each node has still to merge: how much is seen from the layout, how fast it comes it says itself.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
-        let (numbers, live) = (view.state.numbers(), self.live());
+        let (numbers, live) = (view.state.user_numbers(), self.live());
         let left = |node: NodeId| {
             view.state.layout.slots().filter(|(_, slot)| !slot.sources(node, &numbers).is_empty()).count()
         };

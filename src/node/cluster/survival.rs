@@ -36,7 +36,7 @@ impl Node {
     #[must_use]
     pub fn survives(&self) -> Survives {
         let (state, live) = (self.state(), self.reached());
-        let margins = survives::survives(&state.layout, &live, &state.numbers());
+        let margins = survives::survives(&state.layout, &live, &state.user_numbers());
         let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
         let voters = self.0.consensus.voters();
         let votes = voters.iter().filter(|voter| live.contains(voter)).count().checked_sub(voters.len() / 2 + 1);

@@ -26,6 +26,7 @@ use crate::proto::control::{Bucket, State};
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::quorum::Quorum;
 use crate::proto::message::{Ended, Notice, Request, RequestFrame, ResponseFrame};
+use crate::proto::tasks::ledger;
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +109,8 @@ impl View {
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
     pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        self.state.buckets.get(bucket).ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
+        let known = self.state.buckets.get(bucket).filter(|_| bucket != ledger::BUCKET);
+        known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
     }
 
     /// A bucket by its number.

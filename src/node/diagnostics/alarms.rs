@@ -409,8 +409,7 @@ impl Node {
     fn of_clocks(&self) -> Vec<Finding> {
         let (me, steady_ms, wall_ms) = (self.who().node, time::steady_ms().0, time::wall_ms());
         let ahead = |(node, seen): (&NodeId, &PeerState)| {
-            let news = seen.news.as_ref().filter(|news| seen.status == Status::Up && news.wall_ms > 0)?;
-            let its_ms = news.wall_ms.saturating_add(steady_ms.saturating_sub(seen.said_ms?));
+            let its_ms = seen.wall_ms(steady_ms).filter(|_| seen.status == Status::Up)?;
             let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);
             Some((*node, ahead))
         };

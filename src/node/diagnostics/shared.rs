@@ -104,6 +104,7 @@ impl Node {
             | Id::Settings
             | Id::Invites
             | Id::Audit
+            | Id::Tasks
             | Id::Certificates
             | Id::History
             | Id::Door => (None, None),

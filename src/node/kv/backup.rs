@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::base::{release, time};
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
-use crate::node::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, Writer};
+use crate::node::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
 use crate::node::kv::export::{Lines, Pieces};
 use crate::node::{Node, worker};
 use crate::proto::control::Command;
@@ -58,6 +58,7 @@ impl Node {
             users: (*state.users).clone(),
             tokens: state.tokens.values().cloned().collect(),
             layout_commit: state.layout_commit,
+            tasks: state.tasks.all.iter().map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
         };
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;
@@ -65,7 +66,7 @@ impl Node {
         let node = self.clone();
         worker::feed("backup", to.clone(), async move {
             let mut saved = Ok(writer);
-            for (name, bucket) in state.buckets.iter() {
+            for (name, bucket) in state.user_buckets() {
                 let Ok(writer) = saved else { break };
                 let lines = node.rows_of(bucket, Arc::clone(&place));
                 let definition = bucket.definition.clone();

@@ -26,7 +26,7 @@ impl Node {
     /// All buckets by name.
     #[must_use]
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
-        self.state().buckets.iter().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
+        self.state().user_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 
     /// One bucket, as this node's copy has it.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use crate::base::codec::Blob;
+use crate::base::id::BucketId;
 use crate::base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use crate::base::time;
 use crate::node::Node;
@@ -55,7 +56,8 @@ impl Node {
     /// # Errors
     /// [`NodeError`].
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
-        self.list_to(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
+        let bucket = self.view_with(bucket).await?.named(bucket)?.id;
+        self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
     /// The same with the value of each key that has a single short one.
@@ -68,17 +70,17 @@ impl Node {
         range: Range,
         limit: usize,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
-        self.list_to(bucket, range, limit, Depth::Whole).await
+        let bucket = self.view_with(bucket).await?.named(bucket)?.id;
+        self.list_bucket(bucket, range, limit, Depth::Whole).await
     }
 
-    async fn list_to(
+    pub(in crate::node) async fn list_bucket(
         &self,
-        bucket: &str,
+        bucket: BucketId,
         range: Range,
         limit: usize,
         depth: Depth,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
-        let bucket = self.view_with(bucket).await?.named(bucket)?.id;
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let turn = Arc::new(self.list_turn().await?);
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);

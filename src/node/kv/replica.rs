@@ -79,6 +79,9 @@ impl Node {
         if let Request::Diagnosis(wish) = question.ask {
             return Response::Diagnosis(Box::new(self.find(from, *wish).await));
         }
+        if let Request::Task(request) = question.ask {
+            return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
+        }
         let slot = question.partition();
         if slot.is_none() && !matches!(question.ask, Request::Rows(_) | Request::Roots { .. }) {
             return Response::Refused(Why::NotYet);
@@ -128,7 +131,7 @@ impl Node {
             }
             Request::DigestsOf { partition, places } => self.tell_digests_of(&view, partition, places),
             Request::Remember => self.remembered(from),
-            Request::Diagnosis(_) => Response::Refused(Why::NotYet),
+            Request::Diagnosis(_) | Request::Task(_) => Response::Refused(Why::NotYet),
             Request::Tombstones { partition, floor, tombstones } => {
                 self.tell_agreed(&view, partition, floor, tombstones).await
             }

@@ -176,6 +176,19 @@ impl Node {
         })
     }
 
+    /// Stores a value in a bucket that no request can name.
+    pub(in crate::node) async fn put_internal(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+    ) -> Result<(), NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        let update = self.update_of(bucket, &place, action, WriteOptions::default())?;
+        self.write(view, WriteRequest::new(place, update, None)).await.map(drop)
+    }
+
     /// How many values the nearest owner has of a key, where there are several.
     async fn count_siblings(&self, place: &IndexKey, deadline_ms: u64) -> Option<usize> {
         // The write is done: nobody waits long for a count.

@@ -6,8 +6,14 @@ use crate::proto::cluster::ring::numbers::Numbers;
 use crate::proto::control::{Applied, Bucket, Refused, State};
 use crate::proto::kv::bucket::Definition;
 use crate::proto::kv::key;
+use crate::proto::tasks::ledger;
 
 impl State {
+    /// All buckets but the ledger of tasks.
+    pub fn user_buckets(&self) -> impl Iterator<Item = (&String, &Bucket)> {
+        self.buckets.iter().filter(|(name, _)| *name != ledger::BUCKET)
+    }
+
     pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
         key::check_bucket_name(&name).map_err(|error| Refused::BadName(error.to_string()))?;
         definition.check()?;
@@ -27,14 +33,18 @@ impl State {
             self.settle();
             return Ok(Applied::Changed);
         }
-        if self.buckets.len() >= BUCKETS_MAX {
+        if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
         }
+        self.add_bucket(name, definition);
+        Ok(Applied::Made)
+    }
+
+    pub(super) fn add_bucket(&mut self, name: String, definition: Definition) {
         let id = BucketId(self.next_bucket);
         self.next_bucket = self.next_bucket.saturating_add(1);
         let numbers = Numbers::from(&definition).into();
         self.buckets.insert(name, Bucket { id, definition, numbers, columns: Vec::new() });
-        Ok(Applied::Made)
     }
 
     pub(super) fn set_columns(&mut self, bucket: String, columns: Vec<String>) -> Result<Applied, Refused> {

@@ -18,7 +18,7 @@ use crate::proto::control::{Applied, Refused, State};
 use crate::proto::kv::bucket::OutOfRange;
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(in crate::proto) mod tests;
 
 /// So many owners before a cluster of one grows by itself: two survive nothing for writes.
 const GROWN: usize = 3;
@@ -90,6 +90,12 @@ impl State {
                 Ok(Applied::Changed)
             }
         }
+    }
+
+    /// The numbers that verdicts for operators go by: the ledger of tasks must not lower what their buckets survive.
+    #[must_use]
+    pub fn user_numbers(&self) -> Vec<BucketNumbers> {
+        self.user_buckets().map(|(_, bucket)| bucket.numbers).collect()
     }
 
     /// Every bucket's numbers.

@@ -36,6 +36,7 @@ impl State {
             | Command::NoteAccess
             | Command::Recovered { .. }
             | Command::Update(_)
+            | Command::Task(_)
             | Command::Cluster(_) => return None,
         };
         let mut admins = self.users.iter().filter(|(_, user)| user.is_admin()).map(|(admin, _)| admin);

@@ -67,6 +67,7 @@ impl State {
         self.next_plan = self.next_plan.saturating_add(NUMBERS_LEFT_OUT);
         self.next_bucket = self.next_bucket.saturating_add(BUCKETS_LEFT_OUT);
         self.layout.outrun(EPOCHS_AHEAD);
+        self.tasks.jump();
     }
 }
 

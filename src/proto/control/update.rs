@@ -305,7 +305,7 @@ impl UpdateCommand {
     }
 }
 
-/// The last field of a stored state, not written before there was an update: releases that know of none read the state then.
+/// A field at the end of a stored state, not written before there was an update: releases that know of none read the state then.
 pub(super) mod at_the_end {
     use super::{Deserialize, Deserializer, Serialize, Serializer, Update};
 

@@ -57,6 +57,7 @@ impl Command {
             Self::Ordered { what, .. } => what.clone(),
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
+            Self::Task(command) => command.in_words(),
         }
     }
 
@@ -90,7 +91,8 @@ impl Command {
             | Self::ChangePassword { .. }
             | Self::RemoveSession { .. }
             | Self::Note
-            | Self::Update(_) => false,
+            | Self::Update(_)
+            | Self::Task(_) => false,
         }
     }
 }

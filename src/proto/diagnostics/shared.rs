@@ -94,6 +94,7 @@ pub enum Id {
     Settings,
     Invites,
     Audit,
+    Tasks,
     Values,
     Liveness,
     /// What nodes say of themselves.
@@ -165,6 +166,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         partings,
         pause,
         update,
+        tasks,
     } = state;
     let held = |entries: usize, bytes: u64| Held { entries: entries as u64, bytes };
     vec![
@@ -182,6 +184,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         ),
         (Id::Invites, held(invites.len(), bytes(&(invites, next_invite)))),
         (Id::Audit, held(audit.entries().count() + access_audit.entries().count(), bytes(&(audit, access_audit)))),
+        (Id::Tasks, held(tasks.all.len(), if tasks.is_used() { bytes(tasks) } else { 0 })),
     ]
 }
 

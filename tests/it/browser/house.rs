@@ -129,6 +129,16 @@ impl House {
         self.bucket("shared", "siblings").await;
         self.bucket("types", "lww").await;
         self.bucket("void", "lww").await;
+        let report = json!({ "fence": 1, "outcome": "failed", "note": "<script>alert(1)</script>".repeat(20) });
+        for (method, rest, document) in [
+            ("PUT", "", json!({ "every": "400d", "tries": 1 })),
+            ("POST", "/run", json!({})),
+            ("POST", "/take?as=1.3600000.worker&wait=9s", json!({})),
+            ("POST", "/done", report),
+        ] {
+            let answer = call(&client, method, &format!("/v1/tasks/nightly{rest}"), &[], document.to_string()).await;
+            assert!(answer.status < 300, "{answer:?}");
+        }
         for writer in ["one", "two"] {
             self.put("shared/argued", "application/json", json!({ "by": writer, "n": [1, 2, 3] }).to_string()).await;
         }

@@ -13,7 +13,7 @@ const REJECTED_PERCENT_MAX: u64 = 20;
 
 /// What many runs came to.
 #[derive(Debug, Default)]
-pub struct ElectionTimer {
+pub struct Campaign {
     /// Runs in which every fault of theirs hit.
     pub accepted: u64,
     /// Runs that have shown nothing.
@@ -31,7 +31,7 @@ pub struct ElectionTimer {
     pub repaired: u64,
 }
 
-impl ElectionTimer {
+impl Campaign {
     /// Runs seeds from `from` on until `count` of them are accepted or a promise is broken.
     pub fn run(from: u64, count: u64, mutant: Option<Mutant>) -> Self {
         Self::of(from, count, mutant, None)

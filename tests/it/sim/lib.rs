@@ -23,11 +23,12 @@ mod net;
 mod node;
 mod queue;
 mod rng;
+pub mod tasks;
 mod wire;
 mod words;
 mod world;
 
-pub use campaign::{ALL_MUTANTS, ElectionTimer, fault_named, mutant_named, promise_named, yardstick};
+pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
 pub use check::Promise;
 pub use faults::Fault;
 pub use proto::mutant::Mutant;

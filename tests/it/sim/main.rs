@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use ringfort_sim::{ElectionTimer, Plan, fault_named, mutant_named, promise_named};
+use ringfort_sim::{Campaign, Plan, fault_named, mutant_named, promise_named};
 
 fn main() -> ExitCode {
     let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
-    let campaign = ElectionTimer::against(from, count, mutant, faults.as_deref(), looks_for);
+    let campaign = Campaign::against(from, count, mutant, faults.as_deref(), looks_for);
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

@@ -168,7 +168,8 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Remembered(_)
             | Response::Agreed(_)
             | Response::Removed
-            | Response::Diagnosis(_) => return None,
+            | Response::Diagnosis(_)
+            | Response::Task(_) => return None,
         }
     }
 }

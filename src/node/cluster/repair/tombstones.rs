@@ -169,7 +169,8 @@ impl Node {
                 | Response::Roots(_)
                 | Response::Leaves(_)
                 | Response::Remembered(_)
-                | Response::Diagnosis(_) => {
+                | Response::Diagnosis(_)
+                | Response::Task(_) => {
                     // The next try has to go higher than one that came to nothing.
                     node.0.store.raise_floor(partition, answer.floor);
                     PurgeAnswer::Refused

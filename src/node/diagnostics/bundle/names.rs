@@ -38,7 +38,7 @@ impl Names {
             let host = host.flatten().map(str::to_owned);
             [member.name.clone(), member.zone.clone()].into_iter().chain(host)
         });
-        let others = state.users.keys().chain(state.buckets.keys()).cloned();
+        let others = state.users.keys().chain(state.buckets.keys()).chain(state.tasks.all.keys()).cloned();
         let tokens = state.tokens.values().map(|token| token.name.clone());
         let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
         known.retain(|name| name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err());

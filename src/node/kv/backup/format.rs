@@ -24,6 +24,8 @@ use crate::base::limits::EXPORTED_LINE_BYTES_MAX;
 use crate::proto::control::members::LayoutCommit;
 use crate::proto::control::{Token, User};
 use crate::proto::kv::bucket::Definition;
+use crate::proto::tasks::definition::Document;
+use crate::proto::tasks::state::Task;
 
 /// The only format so far.
 pub const FORMAT: u32 = 1;
@@ -49,6 +51,23 @@ pub struct Access {
     /// With hashes of their secrets.
     pub tokens: Vec<Token>,
     pub layout_commit: LayoutCommit,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tasks: BTreeMap<String, SavedTask>,
+}
+
+/// A task without its ledger.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedTask {
+    pub definition: Document,
+    pub paused: bool,
+    pub fence: u64,
+}
+
+impl SavedTask {
+    #[must_use]
+    pub fn of(task: &Task) -> Self {
+        Self { definition: task.definition.document(), paused: task.paused, fence: task.fence }
+    }
 }
 
 /// A bucket; its values follow.

@@ -1,6 +1,7 @@
 //! Restores: a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
 //! anything is changed, and nothing that is there is replaced.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Seek;
 
@@ -41,7 +42,7 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users and tokens of a name that was taken already; those here stay as they are.
+    /// Users, tokens and tasks of a name that was taken already; those here stay as they are.
     pub kept: Vec<String>,
 }
 
@@ -143,8 +144,8 @@ impl Node {
         let saved: Vec<&str> = contents.buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         let here = self.state();
         match &wish.bucket {
-            None if !here.buckets.is_empty() => {
-                let here = names(here.buckets.keys().map(String::as_str).collect());
+            None if here.user_buckets().next().is_some() => {
+                let here = names(here.user_buckets().map(|(name, _)| name.as_str()).collect());
                 let instead = "restore one bucket (`--bucket`), or all of it into a new cluster";
                 Err(refused(format!("this cluster has buckets already: {here}; {instead}")))
             }
@@ -166,7 +167,8 @@ impl Restore {
     /// # Errors
     /// [`NodeError`]: a part of it is there.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let Self { node, caller, file, wish, contents, place } = self;
+        let Self { node, caller, file, wish, mut contents, place } = self;
+        let tasks = if wish.bucket.is_none() { std::mem::take(&mut contents.access.tasks) } else { BTreeMap::new() };
         let made = contents.head.as_ref().map(|head| head.at.clone()).unwrap_or_default();
         let mut report = RestoreReport { made: made.clone(), ..RestoreReport::default() };
         node.order_in_words(&caller, format!("restores a backup of {made}"), Command::Note).await?;
@@ -184,12 +186,20 @@ impl Restore {
             report.buckets.push(name);
         }
         let progress = Progress::new(to, contents.rows);
+        let storing = node.clone();
         let stored = worker::block("restoring a backup", move || {
             let _place = place;
-            store(&node, &file, &wish, buckets, progress)
+            store(&storing, &file, &wish, buckets, progress)
         });
         let stored = stored.await?;
         (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
+        // Last, so that no job runs on half of the data.
+        for (name, task) in tasks {
+            if node.state().tasks.all.contains_key(&name) {
+                report.kept.push(format!("task {name}"));
+            }
+            node.restore_task(&caller, &name, &task).await?;
+        }
         Ok(report)
     }
 }

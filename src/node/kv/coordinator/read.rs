@@ -269,9 +269,11 @@ impl Run {
                 Response::Where(_) | Response::Rows { .. } | Response::Roots(_) | Response::Leaves(_) => {
                     read::Input::Refused
                 }
-                Response::Remembered(_) | Response::Agreed(_) | Response::Removed | Response::Diagnosis(_) => {
-                    read::Input::Refused
-                }
+                Response::Remembered(_)
+                | Response::Agreed(_)
+                | Response::Removed
+                | Response::Diagnosis(_)
+                | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)
         }));

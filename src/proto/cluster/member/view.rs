@@ -147,6 +147,13 @@ impl PeerState {
         }
     }
 
+    /// Its wall clock now, counted on from its last report.
+    #[must_use]
+    pub fn wall_ms(&self, now_ms: u64) -> Option<u64> {
+        let news = self.news.as_ref().filter(|news| news.wall_ms > 0)?;
+        Some(news.wall_ms.saturating_add(now_ms.saturating_sub(self.said_ms?)))
+    }
+
     /// Whether it need not be knocked at.
     pub(super) fn is_active(&self) -> bool {
         self.active

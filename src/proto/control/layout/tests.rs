@@ -52,7 +52,7 @@ pub(in crate::proto::control) fn finish(state: &mut State) {
 }
 
 /// Three nodes that own everything.
-pub(in crate::proto::control) fn grown() -> State {
+pub(in crate::proto) fn grown() -> State {
     let mut state = begun();
     for _ in 0..2 {
         join(&mut state);

@@ -104,6 +104,15 @@ pub const PIECES: &[Piece] = &[
         goes_on: "Reading it on every node.",
     },
     Piece {
+        id: Id::Tasks,
+        name: "tasks",
+        kind: Kind::Consensus,
+        what: "The definition of each task, its last tick, its fence, who runs it, and its latest runs.",
+        why: "Two nodes that disagree about who runs a task would both run it.",
+        stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
+        goes_on: "Tasks that run on each machine.",
+    },
+    Piece {
         id: Id::Values,
         name: "values",
         kind: Kind::Quorum,

@@ -1,0 +1,185 @@
+//! `/v1/tasks` and `/v1/programs`.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT, PROGRAM_URL_BYTES_MAX, TASK_WAIT_MS_MAX};
+use crate::base::rng;
+use crate::http::problem::Problem;
+use crate::http::query::Query;
+use crate::http::{body, path};
+use crate::node::Node;
+use crate::node::access::Caller;
+use crate::node::error::NodeError;
+use crate::node::tasks::TaskAction;
+use crate::node::tasks::ledger::RunsView;
+use crate::node::tasks::view::TaskView;
+use crate::proto::access::scope::Need;
+use crate::proto::tasks::TaskError;
+use crate::proto::tasks::definition::duration_ms;
+use crate::proto::tasks::ledger::Outcome;
+use crate::proto::tasks::program::Life;
+use crate::proto::tasks::schedule::tick_text;
+use crate::proto::tasks::scheduler::Lease;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Beat {
+    fence: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Report {
+    fence: u64,
+    outcome: String,
+    note: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ProgramBeat {
+    life: Option<String>,
+    patience: Option<String>,
+    url: Option<String>,
+}
+
+fn name(uri: &Uri) -> Result<String, Problem> {
+    path::segment(uri.path(), 2)
+}
+
+fn lease(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<Value> {
+    Json(json!({ "tick": tick_text(tick_ms), "fence": fence, "try": try_number, "good_for_ms": good_for_ms }))
+}
+
+/// `GET /v1/tasks`.
+pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
+    std::future::ready(Json(json!({ "tasks": node.task_views(caller.may(Need::Operate)) }))).await
+}
+
+/// `GET /v1/tasks/{name}`.
+pub async fn show(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<TaskView>, Problem> {
+    Ok(Json(node.task_view(&name(&uri)?, caller.may(Need::Operate)).await?))
+}
+
+/// `PUT /v1/tasks/{name}`.
+pub async fn define(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<(StatusCode, Json<TaskView>), Problem> {
+    let name = name(&uri)?;
+    let is_new = node.put_task(&caller, &name, &body::document(&node, &headers, body).await?).await?;
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.task_view(&name, true).await?)))
+}
+
+/// `DELETE /v1/tasks/{name}`.
+pub async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.act_on_task(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /v1/tasks/{name}/run`, `pause` and `resume`.
+pub async fn act(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<TaskView>, Problem> {
+    let name = name(&uri)?;
+    node.act_on_task(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    Ok(Json(node.task_view(&name, true).await?))
+}
+
+/// `GET /v1/tasks/{name}/runs`.
+pub async fn runs(State(node): State<Node>, uri: Uri) -> Result<Json<RunsView>, Problem> {
+    let query = Query::parse(&uri, &["before", "limit"])?;
+    let limit = query.number("limit")?.unwrap_or(100);
+    if !(1..=LIST_PAGE_MAX).contains(&limit) {
+        return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
+    }
+    Ok(Json(node.task_runs(&name(&uri)?, query.text("before")?, limit).await?))
+}
+
+/// `POST /v1/tasks/{name}/take`.
+pub async fn take(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["as", "wait", "create"])?);
+    let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
+    let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
+    match query.text("create")? {
+        Some("always") => node.ensure_always_task(&caller, &name).await?,
+        Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
+        None => {}
+    }
+    let taken = node.take_task(&name, life, Duration::from_millis(wait_ms)).await?;
+    Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease(taken).into_response()))
+}
+
+/// `POST /v1/tasks/{name}/beat`.
+pub async fn beat(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<Json<Value>, Problem> {
+    let Beat { fence } = body::document(&node, &headers, body).await?;
+    Ok(lease(node.beat_task(&name(&uri)?, fence).await?))
+}
+
+/// `POST /v1/tasks/{name}/done`.
+pub async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
+    let Report { fence, outcome, note } = body::document(&node, &headers, body).await?;
+    let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].into_iter().find(|known| known.name() == outcome);
+    let outcome = outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
+    node.end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `GET /v1/programs`.
+pub async fn programs(State(node): State<Node>) -> Result<Json<Value>, Problem> {
+    Ok(Json(json!({ "programs": node.programs().await? })))
+}
+
+/// `PUT /v1/programs/{name}`.
+pub async fn beat_program(
+    State(node): State<Node>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
+    let ProgramBeat { life, patience, url } = body::document(&node, &headers, body).await?;
+    let (name, is_new) = (name(&uri)?, life.is_none());
+    let patience_ms = patience.map(|text| duration_ms("patience", &text, PATIENCE_MS)).transpose()?;
+    let life = match life {
+        Some(text) => Life::parse("life", &text)?,
+        None => {
+            let random =
+                rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?;
+            Life::new(&name, patience_ms.unwrap_or(PATIENCE_MS_DEFAULT), random)?
+        }
+    };
+    if life.name != name || patience_ms.is_some_and(|ms| ms != life.patience_ms) {
+        return Err(TaskError::invalid("life", "keeps the name and the patience that it began with").into());
+    }
+    if url.as_ref().is_some_and(|url| url.len() > PROGRAM_URL_BYTES_MAX || url.contains(char::is_control)) {
+        return Err(TaskError::invalid("url", format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes")).into());
+    }
+    let text = life.to_string();
+    let (good_for_ms, fences) = node.beat_program(life, url, is_new).await?;
+    Ok(Json(json!({ "life": text, "good_for_ms": good_for_ms, "fences": fences })))
+}

@@ -1,0 +1,230 @@
+//! `ringfort task` and `ringfort programs`.
+
+use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::base::exit::Exit;
+use crate::cli::client::{Client, escape};
+use crate::cli::output::{Done, Failure};
+use crate::cli::{output, transfer};
+use crate::node::tasks::view::{ProgramView, RunView, TaskView};
+
+#[derive(Subcommand, Debug)]
+pub enum TaskCommand {
+    /// List all tasks, with their next and last run
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Make a task, or replace its definition
+    Create(Box<CreateArguments>),
+    /// Show one task
+    Show(Named),
+    /// Show the ledger of a task, the latest run first
+    Runs {
+        #[command(flatten)]
+        task: Named,
+        /// How many rows
+        #[arg(long, default_value = "20", value_name = "COUNT")]
+        limit: String,
+        /// Go on where an earlier page ended
+        #[arg(long, value_name = "POSITION")]
+        before: Option<String>,
+    },
+    /// Start a run now
+    Run(Named),
+    /// Start no further runs; stop the command of `ringfort alone`
+    Pause(Named),
+    /// End a pause
+    Resume(Named),
+    /// Remove a task and its ledger
+    #[command(visible_alias = "remove")]
+    Rm(Named),
+}
+
+#[derive(Args, Debug)]
+pub struct Named {
+    /// The name of the task
+    name: String,
+}
+
+#[derive(Args, Debug, Serialize)]
+#[command(group(ArgGroup::new("schedule").required(true).args(["cron", "every", "always"])))]
+pub struct CreateArguments {
+    #[command(flatten)]
+    #[serde(skip)]
+    task: Named,
+    /// Minute, hour, day, month and weekday, such as "0 2 * * *"
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// The time zone of --cron, such as Europe/Stockholm [default: UTC]
+    #[arg(long)]
+    zone: Option<String>,
+    /// An interval, such as 10m; at least 10s
+    #[arg(long, value_name = "DURATION")]
+    every: Option<String>,
+    /// No schedule: one program at a time runs it for as long as it lives
+    #[arg(long)]
+    always: bool,
+    /// The URL that gets a POST for each run [default: workers take the runs]
+    #[arg(long, value_name = "URL")]
+    call: Option<String>,
+    /// Run on one machine, or on each [default: one]
+    #[arg(long, value_parser = ["one", "each"])]
+    on: Option<String>,
+    /// How long after its time a run may still begin [default: 1h]
+    #[arg(long, value_name = "DURATION")]
+    late: Option<String>,
+    /// What a run does while the one before goes on [default: skip]
+    #[arg(long, value_parser = ["skip", "wait"])]
+    overlap: Option<String>,
+    /// How often a run is tried [default: 3]
+    #[arg(long, value_name = "COUNT")]
+    tries: Option<u32>,
+    /// How long one try may take [default: 30m]
+    #[arg(long, value_name = "DURATION")]
+    limit: Option<String>,
+}
+
+impl Named {
+    fn path(&self, rest: &str) -> String {
+        format!("/v1/tasks/{}{rest}", escape(self.name.as_bytes()))
+    }
+}
+
+/// Runs `ringfort task`.
+///
+/// # Errors
+/// Of the node or the way to it.
+pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
+    let (answer, print): (_, fn(&Value) -> Done) = match command {
+        TaskCommand::Ls => (client.ask(Method::GET, "/v1/tasks").await?, print_tasks),
+        TaskCommand::Create(create) => {
+            (client.tell(Method::PUT, &create.task.path(""), &json!(create)).await?, print_task)
+        }
+        TaskCommand::Show(task) => (client.ask(Method::GET, &task.path("")).await?, print_task),
+        TaskCommand::Runs { task, limit, before } => {
+            let path =
+                transfer::with_query(&task.path("/runs"), &[("limit", Some(limit)), ("before", before.as_deref())]);
+            (client.ask(Method::GET, &path).await?, print_runs)
+        }
+        TaskCommand::Run(task) => (client.ask(Method::POST, &task.path("/run")).await?, print_task),
+        TaskCommand::Pause(task) => (client.ask(Method::POST, &task.path("/pause")).await?, print_task),
+        TaskCommand::Resume(task) => (client.ask(Method::POST, &task.path("/resume")).await?, print_task),
+        TaskCommand::Rm(task) => {
+            client.ask(Method::DELETE, &task.path("")).await?;
+            output::note(format_args!("task {} is removed", task.name));
+            return Ok(());
+        }
+    };
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    print(&answer)
+}
+
+/// Runs `ringfort programs`.
+///
+/// # Errors
+/// Of the node or the way to it.
+pub async fn programs(client: &Client, as_json: bool) -> Done {
+    let answer = client.ask(Method::GET, "/v1/programs").await?;
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    let row = |it: ProgramView| {
+        let beat = format!("{} s ago", it.silent_ms / 1000);
+        [it.name, it.node, it.state, beat, it.patience, it.tasks.join(", "), text(it.url)]
+    };
+    let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "PATIENCE", "RUNS", "URL"];
+    print_table(answer.get("programs"), head, row, "no program has sent a heartbeat lately")
+}
+
+fn read<T: DeserializeOwned>(answer: Option<&Value>) -> Result<T, Failure> {
+    let read = T::deserialize(answer.unwrap_or(&Value::Null));
+    read.map_err(|error| {
+        Failure::new(Exit::BadData, format!("the answer is not understood: {error}; `--json` shows it"))
+    })
+}
+
+fn text(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+/// A note comes from a program, and must not steer the terminal.
+fn cell(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { text.replace(char::is_control, " ") }
+}
+
+fn print_table<T: DeserializeOwned, const N: usize>(
+    list: Option<&Value>,
+    head: [&str; N],
+    row: fn(T) -> [String; N],
+    none: &str,
+) -> Done {
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    rows.extend(read::<Vec<T>>(list)?.into_iter().map(|item| row(item).map(|text| cell(&text)).to_vec()));
+    if rows.len() == 1 {
+        output::note(none)
+    } else {
+        output::table(&rows)
+    }
+    Ok(())
+}
+
+fn print_tasks(answer: &Value) -> Done {
+    let row = |it: TaskView| {
+        let (by, last) = (text(it.by()), it.last.as_ref());
+        let (tick, result, took) = (last.map(|run| &run.tick), last.map(RunView::result), last.and_then(RunView::took));
+        [it.name, it.schedule, it.state, by, text(it.next), text(tick), text(result), text(took)]
+    };
+    let head = ["NAME", "SCHEDULE", "STATE", "BY", "NEXT", "LAST", "OUTCOME", "TOOK"];
+    print_table(answer.get("tasks"), head, row, "there are no tasks; `ringfort task create` makes one")
+}
+
+fn print_task(answer: &Value) -> Done {
+    let task: TaskView = read(Some(answer))?;
+    let run = |run: RunView| {
+        let by = text(run.by.as_ref().zip(run.fence).map(|(by, fence)| format!("by {by} with fence {fence}")));
+        let parts = [run.tick.clone(), text(run.outcome.as_ref().map(|_| run.result())), by, run.remarks()];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+    };
+    let state = if task.paused && task.state != "paused" { format!("{}, then paused", task.state) } else { task.state };
+    let mut lines = vec![("name", task.name), ("schedule", task.schedule), ("state", state), ("next", text(task.next))];
+    lines.extend([("run", text(task.run.map(run))), ("last", text(task.last.map(run)))]);
+    for field in ["call", "late", "overlap", "tries", "limit"] {
+        let value = answer.pointer(&format!("/definition/{field}")).filter(|value| !value.is_null());
+        lines.extend(value.map(|value| (field, value.as_str().map_or_else(|| value.to_string(), str::to_owned))));
+    }
+    lines.retain(|(_, value)| !value.is_empty());
+    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
+    Ok(())
+}
+
+fn print_runs(answer: &Value) -> Done {
+    let row = |it: RunView| {
+        [
+            it.tick.clone(),
+            it.result(),
+            text(it.by.as_ref()),
+            text(it.fence),
+            text(it.try_number),
+            text(it.took()),
+            it.remarks(),
+        ]
+    };
+    print_table(
+        answer.get("runs"),
+        ["TICK", "OUTCOME", "BY", "FENCE", "TRY", "TOOK", "NOTE"],
+        row,
+        "no run has ended yet",
+    )?;
+    if let Some(next) = answer.get("next").and_then(Value::as_str) {
+        output::note(format_args!("older runs: add --before {next}"));
+    }
+    answer.get("incomplete").and_then(Value::as_str).into_iter().for_each(output::note);
+    Ok(())
+}

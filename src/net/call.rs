@@ -1,0 +1,155 @@
+//! A node's HTTP call to a program. Whoever defines a task must not reach what only this machine reaches: so a call goes to
+//! loopback or to a host that the configuration names, and follows no redirect.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper::{Request, StatusCode, Uri, header};
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use crate::base::limits::TASK_TEXT_BYTES_MAX;
+use crate::net::resolve;
+
+/// For a connection, and again for its handshake; then another node tries.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
+/// A URL that this node may call.
+#[derive(Debug)]
+pub struct Endpoint {
+    uri: Uri,
+    /// Without brackets.
+    host: String,
+    port: u16,
+    pub is_tls: bool,
+}
+
+impl Endpoint {
+    /// `may_call` has entries `HOST:PORT`.
+    ///
+    /// # Errors
+    /// For people.
+    pub fn new(url: &str, may_call: &[String]) -> Result<Self, String> {
+        const FORM: &str = "write it as http://127.0.0.1:8000/path, without a user or password";
+        let uri: Uri = url.parse().map_err(|_invalid| FORM)?;
+        let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+            return Err(FORM.to_owned());
+        };
+        let is_tls = scheme == "https";
+        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+        let named = format!("{}:{port}", authority.host());
+        if ![authority.host(), &named].contains(&authority.as_str()) {
+            return Err(FORM.to_owned());
+        }
+        let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
+        let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+        if !is_loopback && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
+            return Err(format!(
+                "a task calls only its own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
+            ));
+        }
+        Ok(Self { uri, host, port, is_tls })
+    }
+
+    /// A name must not lead to a link-local address, where clouds hand out the credentials of a machine.
+    fn may_lead_to(&self, address: &SocketAddr) -> bool {
+        let is_link_local = match address.ip().to_canonical() {
+            IpAddr::V4(ip) => ip.is_link_local(),
+            IpAddr::V6(ip) => ip.is_unicast_link_local(),
+        };
+        !is_link_local || self.host.parse::<IpAddr>().is_ok()
+    }
+
+    /// Connects; `authorities` are the PEM certificates that HTTPS is checked by.
+    ///
+    /// # Errors
+    /// For people. The program got no request.
+    pub async fn connect(&self, authorities: &[u8]) -> Result<Box<dyn Stream>, String> {
+        let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", self.host, self.port);
+        let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
+        addresses.retain(|address| self.may_lead_to(address));
+        if addresses.is_empty() {
+            return Err(failed(&"the name leads to a link-local address"));
+        }
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await;
+        let stream = stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
+        if !self.is_tls {
+            return Ok(Box::new(stream));
+        }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
+        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
+        let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
+        let name = ServerName::try_from(self.host.clone()).map_err(|error| failed(&error))?;
+        let stream = timeout(CONNECT_TIMEOUT, connector.connect(name, stream)).await;
+        Ok(Box::new(stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?))
+    }
+
+    /// Sends a POST without a body; returns the status and the beginning of the answer when that has ended.
+    ///
+    /// # Errors
+    /// For people. The program may have got the request.
+    pub async fn post(
+        &self,
+        stream: Box<dyn Stream>,
+        headers: &[(&str, String)],
+    ) -> Result<(StatusCode, String), String> {
+        let broke = |error: hyper::Error| format!("the program gave no whole answer: {error}");
+        let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let request = Request::post(format!("{}{query}", self.uri.path()))
+            .header(header::HOST, self.uri.authority().map_or("", |authority| authority.as_str()))
+            .header(header::CONNECTION, "close")
+            .header(header::CONTENT_LENGTH, 0);
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+        let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
+        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await.map_err(broke)?;
+        let exchange = async move {
+            let (head, mut body) = sender.send_request(request).await?.into_parts();
+            let mut text = Vec::new();
+            // A program may print its progress while it works.
+            while let Some(frame) = body.frame().await {
+                text.extend(frame?.into_data().unwrap_or_default().iter().take(TASK_TEXT_BYTES_MAX - text.len()));
+            }
+            Ok((head.status, String::from_utf8_lossy(&text).trim().to_owned()))
+        };
+        tokio::join!(exchange, connection).0.map_err(broke)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Endpoint;
+
+    #[test]
+    fn only_loopback_and_named_hosts_are_endpoints() {
+        let may_call = ["erp.example:443".to_owned()];
+        for url in ["http://127.0.0.1:8000/a?b", "http://LOCALHOST", "http://[::1]:1/", "https://ERP.example/in"] {
+            assert!(Endpoint::new(url, &may_call).is_ok(), "{url}");
+        }
+        let others = ["http://erp.example", "https://erp.example:444", "http://192.0.2.1", "http://localhost.example"];
+        for url in
+            others.into_iter().chain(["http://a:b@127.0.0.1", "http://127.0.0.1:99999", "ftp://127.0.0.1", "/a", ""])
+        {
+            assert!(Endpoint::new(url, &may_call).is_err(), "{url}");
+        }
+        let named = Endpoint::new("https://erp.example", &may_call).unwrap();
+        let leads_to =
+            ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"].map(|it| named.may_lead_to(&it.parse().unwrap()));
+        assert_eq!(leads_to, [true, false, false]);
+    }
+}

@@ -1,0 +1,180 @@
+//! The background work for tasks: a node polls its schedulers, and takes and calls the tasks that have a `call`. A cluster
+//! without tasks and programs sets no timer and sends no message for it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::base::limits::{
+    NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_REFUSED_PAUSE_MAX, TASK_RETRY_MS, TASK_STOP_WAIT,
+};
+use crate::net::call::Endpoint;
+use crate::node::error::NodeError;
+use crate::node::update::download;
+use crate::node::{Node, worker};
+use crate::proto::tasks::definition::{Definition, On};
+use crate::proto::tasks::ledger::Outcome;
+use crate::proto::tasks::schedule::tick_text;
+use crate::proto::tasks::scheduler::{Lease, over_limit};
+use crate::proto::tasks::state::Tasks;
+
+/// Between two heartbeats of a node: three may get lost.
+const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
+
+impl Node {
+    /// Does the work for tasks until the node stops.
+    pub async fn keep_tasks(self) {
+        let (cluster, local) = (&self.0.tasks.cluster, &self.0.tasks.local);
+        let work = async {
+            if !local.tasks().is_used() {
+                cluster.until(Tasks::is_used).await;
+            }
+            while !self.knows_cluster_time() {
+                sleep(TASK_POLL).await;
+            }
+            let poll = async {
+                loop {
+                    cluster.poll(self.cluster_time_ms()).await;
+                    sleep(TASK_POLL).await;
+                }
+            };
+            Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_task_ledgers()) }).await;
+        };
+        tokio::select! {
+            () = work => {}
+            () = self.drained() => {}
+        }
+    }
+
+    /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is cut off is made again elsewhere.
+    pub async fn finish_calls(&self) {
+        self.0.tasks.waiters.close();
+        let _cut_off = timeout(TASK_STOP_WAIT, self.0.tasks.calls.write()).await;
+    }
+
+    /// The part that never waits for the control group.
+    async fn keep_runners(&self) {
+        let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            self.follow_definitions().await;
+            self.0.tasks.local.poll(self.cluster_time_ms()).await;
+            runners.retain(|_, runner| !runner.is_finished());
+            for tasks in [self.0.tasks.cluster.tasks(), self.0.tasks.local.tasks()] {
+                for (name, _) in tasks.all.iter().filter(|(_, task)| task.definition.call.is_some()) {
+                    runners
+                        .entry(name.clone())
+                        .or_insert_with(|| worker::spawn("task", self.clone().run_task(name.clone())));
+                }
+            }
+            sleep(TASK_POLL).await;
+        }
+    }
+
+    fn called_definition(&self, name: &str) -> Option<Definition> {
+        let tasks = self.0.tasks.of(name).tasks();
+        Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
+    }
+
+    /// Competes with the other nodes for the tries of a task, for as long as it has a `call`.
+    async fn run_task(self, name: String) {
+        let (mut pause, mut holder) = (Duration::ZERO, self.holder(None));
+        while !self.0.tasks.is_stopping() && self.called_definition(&name).is_some() {
+            // A drained node only looks now and then, so the others come first.
+            let (wait_ms, rest) = if self.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
+            let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {
+                sleep(rest).await;
+                continue;
+            };
+            holder = self.holder(None);
+            let outcome = tokio::select! {
+                biased;
+                outcome = Box::pin(self.run_try(&name, lease)) => outcome,
+                () = self.keep_lease(&name, lease.fence) => None,
+            };
+            // After a failure this node stands back, so that the next try goes to another machine's program.
+            pause = match outcome {
+                None | Some(Outcome::Ok) => Duration::ZERO,
+                Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
+                Some(_) => Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1)) + BEAT / 2,
+            };
+            let run_is_over = |tasks: &Tasks| {
+                tasks.all.get(&name).and_then(|task| task.run.as_ref()).is_none_or(|run| run.tick_ms != lease.tick_ms)
+            };
+            if timeout(pause, self.0.tasks.of(&name).until(run_is_over)).await.is_ok() {
+                pause = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts if nobody took over.
+    async fn keep_lease(&self, name: &str, fence: u64) {
+        loop {
+            sleep(BEAT).await;
+            if let Err(NodeError::Control(_)) = self.beat_task(name, fence).await {
+                // A report may be on its way, and the program may be about to answer.
+                return sleep(BEAT).await;
+            }
+        }
+    }
+
+    async fn run_try(&self, name: &str, lease: Lease) -> Option<Outcome> {
+        let Ok(_calling) = self.0.tasks.calls.try_read() else {
+            return self
+                .end_try(name, lease.fence, Outcome::Missed, "its machine stopped")
+                .await
+                .ok()
+                .map(|()| Outcome::Missed);
+        };
+        // The definition is then at least as new as the try.
+        self.0.tasks.of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
+        let definition = self.called_definition(name)?;
+        let called = timeout(Duration::from_millis(definition.limit_ms), self.call(name, &definition, lease)).await;
+        let (outcome, note) = called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
+        loop {
+            match self.end_try(name, lease.fence, outcome, &note).await {
+                Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
+                Err(_not_now) => sleep(TASK_POLL).await,
+            }
+        }
+    }
+
+    async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
+        let connect = async {
+            let endpoint = Endpoint::new(definition.call.as_deref().unwrap_or_default(), &self.settings().may_call)?;
+            let authorities = endpoint.is_tls.then(|| download::authorities(None)).transpose();
+            let authorities = authorities.map_err(|_missing| "this machine has no list of certificate authorities")?;
+            let stream = endpoint.connect(&authorities.unwrap_or_default()).await?;
+            // This node may have stood still since it got the try.
+            self.beat_task(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
+            Ok::<_, String>((endpoint, stream))
+        };
+        let (endpoint, stream) = match connect.await {
+            Ok(connected) => connected,
+            Err(reason) => {
+                return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.who().name));
+            }
+        };
+        let tick = tick_text(lease.tick_ms);
+        let key = match definition.on {
+            On::One => format!("{name}/{tick}"),
+            On::Each => format!("{name}/{tick}/{}", self.who().node),
+        };
+        let headers = [
+            ("ringfort-tick", tick),
+            ("ringfort-fence", lease.fence.to_string()),
+            ("ringfort-try", lease.try_number.to_string()),
+            ("idempotency-key", key),
+        ];
+        match endpoint.post(stream, &headers).await {
+            // The program reports the end itself.
+            Ok((StatusCode::ACCEPTED, _)) => std::future::pending().await,
+            Ok((status, text)) if status.is_success() => (Outcome::Ok, text),
+            Ok((status, text)) if text.is_empty() => (Outcome::Failed, status.to_string()),
+            Ok((status, text)) => (Outcome::Failed, format!("{status}: {text}")),
+            Err(reason) => (Outcome::Unknown, reason),
+        }
+    }
+}

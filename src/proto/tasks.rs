@@ -1,0 +1,55 @@
+//! Tasks: work that one machine does for the whole cluster.
+//!
+//! A *tick* is a moment at which a task is due ([`schedule`]). A *run* is the work for one tick, and has one *try* or more.
+//! Each try has a *holder* ([`program`]) and a *fence*, a number that rises with every try. Each tick ends in exactly one row
+//! of the [`ledger`].
+//!
+//! [`state`] is the replicated part, changed by commands of the control group. The [`scheduler`] runs on the group's leader:
+//! it gets the heartbeats and chooses the commands.
+
+pub mod definition;
+pub mod ledger;
+pub mod program;
+pub mod schedule;
+pub mod scheduler;
+pub mod state;
+
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+/// Why a request about a task is refused; nothing changed. Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum TaskError {
+    #[error("there is no task `{0}`")]
+    NotFound(String),
+    #[error("{field}: {reason}")]
+    Invalid { field: String, reason: String },
+    #[error("there are {max} {what} already, which is the most")]
+    Full { what: String, max: usize },
+    /// The request does not fit the task as it is now.
+    #[error("task `{task}` {reason}")]
+    Conflict { task: String, reason: String },
+    #[error("the try with fence {given} is over, so stop its work; the latest fence is {latest}")]
+    Fenced { given: u64, latest: u64 },
+    #[error("another process is the program `{0}` until it falls silent; give each process a name of its own")]
+    NameTaken(String),
+    /// The leader decided on a state that has changed since.
+    #[error("the task changed at the same moment")]
+    Stale,
+    #[error("tasks need release 0.2.0 on all machines, and one runs {0}; update it first")]
+    OldRelease(String),
+}
+
+impl TaskError {
+    #[must_use]
+    pub fn invalid(field: &str, reason: impl ToString) -> Self {
+        Self::Invalid { field: field.to_owned(), reason: reason.to_string() }
+    }
+
+    #[must_use]
+    pub fn conflict(task: &str, reason: &str) -> Self {
+        Self::Conflict { task: task.to_owned(), reason: reason.to_owned() }
+    }
+}

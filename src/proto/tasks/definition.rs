@@ -1,0 +1,152 @@
+//! The definition of a task: as users write it, and as it is stored.
+
+use std::ops::RangeInclusive;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::limits::{TASK_DURATION_MS, TASK_INTERVAL_MS, TASK_TEXT_BYTES_MAX, TASK_TRIES_MAX};
+use crate::base::time;
+use crate::proto::tasks::TaskError;
+use crate::proto::tasks::schedule::Schedule;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    pub schedule: Schedule,
+    pub on: On,
+    /// The URL that a node calls; without one, workers take the runs.
+    pub call: Option<String>,
+    /// How long after its tick a run may still begin.
+    pub late_ms: u64,
+    pub overlap: Overlap,
+    pub tries: u32,
+    /// How long one try may take.
+    pub limit_ms: u64,
+}
+
+/// On how many machines a tick runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum On {
+    #[default]
+    One,
+    Each,
+}
+
+/// What a tick does while the last run goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Overlap {
+    #[default]
+    Skip,
+    Wait,
+}
+
+/// A definition in JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Document {
+    pub every: Option<String>,
+    pub cron: Option<String>,
+    pub zone: Option<String>,
+    pub always: bool,
+    pub on: Option<On>,
+    pub call: Option<String>,
+    pub late: Option<String>,
+    pub overlap: Option<Overlap>,
+    pub tries: Option<u32>,
+    pub limit: Option<String>,
+}
+
+impl Document {
+    /// The task of `ringfort alone`.
+    #[must_use]
+    pub fn always() -> Self {
+        Self { always: true, ..Self::default() }
+    }
+
+    /// Checks the fields and fills in the defaults.
+    ///
+    /// # Errors
+    /// [`TaskError::Invalid`] names the field.
+    pub fn parse(&self) -> Result<Definition, TaskError> {
+        for (field, text) in [("cron", &self.cron), ("zone", &self.zone), ("call", &self.call)] {
+            if text.as_ref().is_some_and(|text| text.len() > TASK_TEXT_BYTES_MAX) {
+                return Err(TaskError::invalid(field, format!("has more than {TASK_TEXT_BYTES_MAX} bytes")));
+            }
+        }
+        let tries = self.tries.unwrap_or(3);
+        if !(1..=TASK_TRIES_MAX).contains(&tries) {
+            return Err(TaskError::invalid("tries", format!("{tries} is not between 1 and {TASK_TRIES_MAX}")));
+        }
+        Ok(Definition {
+            schedule: self.schedule()?,
+            on: self.on.unwrap_or_default(),
+            call: self.call.clone(),
+            late_ms: duration_ms("late", self.late.as_deref().unwrap_or("1h"), TASK_DURATION_MS)?,
+            overlap: self.overlap.unwrap_or_default(),
+            tries,
+            limit_ms: duration_ms("limit", self.limit.as_deref().unwrap_or("30m"), TASK_DURATION_MS)?,
+        })
+    }
+
+    fn schedule(&self) -> Result<Schedule, TaskError> {
+        match (&self.every, &self.cron, self.always) {
+            (None, Some(cron), false) => Schedule::cron(cron, self.zone.as_deref().unwrap_or("UTC")),
+            (Some(_), None, false) if self.zone.is_some() => Err(TaskError::invalid("zone", "goes with `cron` only")),
+            (Some(every), None, false) => {
+                Ok(Schedule::Every { interval_ms: duration_ms("every", every, TASK_INTERVAL_MS)? })
+            }
+            (None, None, true) if *self == Self::always() => Ok(Schedule::Always),
+            (None, None, true) => Err(TaskError::invalid("always", "goes with no other field")),
+            _ => Err(TaskError::invalid("schedule", "give exactly one of `every`, `cron` and `always`")),
+        }
+    }
+}
+
+impl Definition {
+    #[must_use]
+    pub fn is_always(&self) -> bool {
+        self.schedule == Schedule::Always
+    }
+
+    /// Reverses [`Document::parse`].
+    #[must_use]
+    pub fn document(&self) -> Document {
+        let (every, cron, zone) = match self.schedule.clone() {
+            Schedule::Every { interval_ms } => (Some(time::short_duration(interval_ms)), None, None),
+            Schedule::Cron { expression, zone } => (None, Some(expression), Some(zone)),
+            Schedule::Always => return Document::always(),
+        };
+        Document {
+            every,
+            cron,
+            zone,
+            always: false,
+            on: Some(self.on),
+            call: self.call.clone(),
+            late: Some(time::short_duration(self.late_ms)),
+            overlap: Some(self.overlap),
+            tries: Some(self.tries),
+            limit: Some(time::short_duration(self.limit_ms)),
+        }
+    }
+
+    /// The URL without its query, which may hold a secret.
+    #[must_use]
+    pub fn public_call(&self) -> Option<&str> {
+        self.call.as_deref()?.split('?').next()
+    }
+}
+
+/// Reads a duration within a range.
+///
+/// # Errors
+/// [`TaskError::Invalid`].
+pub fn duration_ms(field: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, TaskError> {
+    let ms = time::parse_duration_ms(text).map_err(|reason| TaskError::invalid(field, reason))?;
+    if range.contains(&ms) {
+        return Ok(ms);
+    }
+    let (least, most) = (time::short_duration(*range.start()), time::short_duration(*range.end()));
+    Err(TaskError::invalid(field, format!("`{text}` is not between {least} and {most}")))
+}

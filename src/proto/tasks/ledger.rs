@@ -1,0 +1,130 @@
+//! The ledger of a task: a row for each run, and one for ticks that did not run. The latest rows are task state; nodes copy
+//! them into a bucket before they leave it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::codec;
+use crate::base::limits::{LEDGER_ROWS_KEPT, LEDGER_ROWS_WAITING_MAX, TASK_TEXT_BYTES_MAX};
+use crate::proto::tasks::program::Holder;
+use crate::proto::tasks::schedule::Ticks;
+
+/// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
+pub const BUCKET: &str = "~runs";
+/// The format of a row in it.
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"ledger row";
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Ok,
+    Failed,
+    /// The work began, and nobody reported its end.
+    Unknown,
+    /// No work began.
+    Missed,
+    /// The definition or a pause left it out.
+    Skipped,
+}
+
+impl Outcome {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed => "failed",
+            Self::Unknown => "unknown",
+            Self::Missed => "missed",
+            Self::Skipped => "skipped",
+        }
+    }
+}
+
+/// How a try or a tick ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    pub outcome: Outcome,
+    pub note: String,
+    pub at_ms: u64,
+}
+
+impl End {
+    /// Cuts a note that is too long.
+    #[must_use]
+    pub fn new(outcome: Outcome, note: &str, at_ms: u64) -> Self {
+        let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
+        Self { outcome, note: note.to_owned(), at_ms }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Try {
+    pub holder: Holder,
+    pub fence: u64,
+    /// From 1.
+    pub number: u32,
+    pub began_ms: u64,
+    /// The last holder of this run that fell silent.
+    pub taken_over_from: Option<Holder>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    /// Rises within a task.
+    pub number: u64,
+    pub ticks: Ticks,
+    pub by_hand: bool,
+    pub last_try: Option<Try>,
+    pub end: End,
+}
+
+impl Row {
+    /// Its value in the bucket, with the name of the node whose row it is where each has its own.
+    #[must_use]
+    pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
+        codec::seal(VERSION, CONTEXT, &(self, node))
+    }
+
+    /// Reverses [`Row::encode`].
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<(Self, Option<String>)> {
+        codec::unseal(VERSION, CONTEXT, bytes).ok()
+    }
+}
+
+/// The latest rows of a task, oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Rows(Vec<Row>);
+
+impl Rows {
+    #[must_use]
+    pub fn all(&self) -> &[Row] {
+        &self.0
+    }
+
+    /// The rows that never change again, and so may be copied.
+    pub fn settled(&self) -> impl Iterator<Item = &Row> {
+        self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
+    }
+
+    pub(super) fn push(&mut self, row: Row) {
+        self.0.push(row);
+        if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_KEPT {
+            return;
+        }
+        let next = self.0.remove(LEDGER_ROWS_WAITING_MAX + 1);
+        if let Some(sum) = self.0.get_mut(LEDGER_ROWS_WAITING_MAX) {
+            let ticks = Ticks { last_ms: next.ticks.last_ms, count: sum.ticks.count + next.ticks.count, ..sum.ticks };
+            let outcome = if sum.end.outcome == next.end.outcome { sum.end.outcome } else { Outcome::Unknown };
+            let end = End::new(outcome, "rows were added up while the ledger took no writes", next.end.at_ms);
+            *sum = Row { number: sum.number, ticks, by_hand: false, last_try: None, end };
+        }
+    }
+
+    /// Drops copied rows, but for the latest.
+    pub(super) fn trim(&mut self, copied: u64) {
+        let old = self.0.iter().take(self.0.len().saturating_sub(LEDGER_ROWS_KEPT));
+        let count = old.take_while(|row| row.number <= copied).count();
+        self.0.drain(..count);
+    }
+}

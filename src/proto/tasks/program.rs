@@ -1,0 +1,123 @@
+//! Programs beside the nodes. A *life* names one process of a program, so two processes with one name are never taken for one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::limits::{NODE_PATIENCE_MS, PATIENCE_MS, PROGRAM_LISTED_MS, PROGRAM_NAME_BYTES_MAX, PROGRAMS_MAX};
+use crate::proto::tasks::TaskError;
+
+/// One process of a program. Its text has all three fields, so it stays good at any node and under any leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Life {
+    pub name: String,
+    /// How long it may be silent before another gets its work.
+    pub patience_ms: u64,
+    pub random: u64,
+}
+
+impl Life {
+    /// # Errors
+    /// The name is not one.
+    pub fn new(name: &str, patience_ms: u64, random: u64) -> Result<Self, TaskError> {
+        let is_good = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
+        if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_good) {
+            let rule = format!("a program's name has 1 to {PROGRAM_NAME_BYTES_MAX} of A-Z a-z 0-9 . _ @ -");
+            return Err(TaskError::invalid("name", rule));
+        }
+        Ok(Self { name: name.to_owned(), patience_ms, random })
+    }
+
+    /// Reads its text.
+    ///
+    /// # Errors
+    /// [`TaskError::Invalid`] for this field.
+    pub fn parse(field: &str, text: &str) -> Result<Self, TaskError> {
+        let read = || {
+            let mut parts = text.splitn(3, '.');
+            let random = u64::from_str_radix(parts.next()?, 16).ok()?;
+            let patience_ms = parts.next()?.parse().ok().filter(|ms| PATIENCE_MS.contains(ms))?;
+            Self::new(parts.next()?, patience_ms, random).ok()
+        };
+        read().ok_or_else(|| TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered"))
+    }
+}
+
+impl std::fmt::Display for Life {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:016x}.{}.{}", self.random, self.patience_ms, self.name)
+    }
+}
+
+/// Who does a try.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The name of the node that calls, or that the program asked.
+    pub node: String,
+    /// None where the node calls.
+    pub life: Option<Life>,
+    /// Names one wait for a try, so that a node whose answer was lost gets the same try when it asks again.
+    pub ticket: u64,
+}
+
+impl Holder {
+    #[must_use]
+    pub fn patience_ms(&self) -> u64 {
+        self.life.as_ref().map_or(NODE_PATIENCE_MS, |life| life.patience_ms)
+    }
+}
+
+impl std::fmt::Display for Holder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.life {
+            Some(life) => write!(f, "{} on {}", life.name, self.node),
+            None => f.write_str(&self.node),
+        }
+    }
+}
+
+/// What a heartbeat says of a program.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Program {
+    pub life: Life,
+    /// The name of the node that it asked.
+    pub node: String,
+    /// Where it listens, for people.
+    pub url: Option<String>,
+}
+
+/// Programs by name, with the time of their last heartbeat. Only the leader has them, in memory.
+#[derive(Debug, Default)]
+pub(super) struct Programs(BTreeMap<String, (Program, u64)>);
+
+impl Programs {
+    pub(super) fn beat(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
+        let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.patience_ms;
+        let name = program.life.name.clone();
+        match self.0.get(&name) {
+            Some((known, _)) if known.life == program.life => program.url = program.url.or_else(|| known.url.clone()),
+            Some(known) if is_up(known) => return Err(TaskError::NameTaken(name)),
+            None if self.0.len() >= PROGRAMS_MAX => {
+                self.0.retain(|_, known| is_up(known));
+                if self.0.len() >= PROGRAMS_MAX {
+                    return Err(TaskError::Full { what: "programs".to_owned(), max: PROGRAMS_MAX });
+                }
+            }
+            Some(_) | None => {}
+        }
+        self.0.insert(name, (program, now_ms));
+        Ok(())
+    }
+
+    /// Milliseconds since the last heartbeat of a life.
+    pub(super) fn silence_ms(&self, life: &Life, now_ms: u64) -> Option<u64> {
+        let (_, beat_ms) = self.0.get(&life.name).filter(|(known, _)| known.life == *life)?;
+        Some(now_ms.saturating_sub(*beat_ms))
+    }
+
+    /// Each with the milliseconds since its last heartbeat.
+    pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
+        self.0.retain(|_, (known, beat_ms)| now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS);
+        self.0.values().map(|(known, beat_ms)| (known.clone(), now_ms.saturating_sub(*beat_ms))).collect()
+    }
+}

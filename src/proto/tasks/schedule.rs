@@ -1,0 +1,140 @@
+//! When a task is due. A tick is a moment in UTC that follows from the schedule alone, never from the last run.
+
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use jiff::Timestamp;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use serde::{Deserialize, Serialize};
+
+use crate::base::limits::TICKS_PER_ROW_MAX;
+use crate::base::time;
+use crate::proto::tasks::TaskError;
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Schedule {
+    /// Ticks are the multiples of the interval since 1970.
+    Every { interval_ms: u64 },
+    /// A local time that summer time leaves out is due at the end of the gap; one that comes twice is due the first time.
+    Cron { expression: String, zone: String },
+    /// No ticks: a run begins whenever there is none.
+    Always,
+}
+
+/// Ticks that follow each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ticks {
+    pub first_ms: u64,
+    pub last_ms: u64,
+    pub count: u64,
+}
+
+impl Ticks {
+    #[must_use]
+    pub fn one(at_ms: u64) -> Self {
+        Self { first_ms: at_ms, last_ms: at_ms, count: 1 }
+    }
+}
+
+impl Schedule {
+    /// A cron expression of five fields in a zone of the IANA database.
+    ///
+    /// # Errors
+    /// One of them is not understood, or the expression names no day of the calendar.
+    pub fn cron(expression: &str, zone: &str) -> Result<Self, TaskError> {
+        let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
+        let calendar = Calendar::new(&expression, zone.trim())?;
+        calendar.next(0).ok_or_else(|| TaskError::invalid("cron", format!("`{expression}` is never due")))?;
+        Ok(Self::Cron { expression, zone: calendar.zone.iana_name().unwrap_or(zone).to_owned() })
+    }
+
+    /// The first tick after a moment.
+    #[must_use]
+    pub fn next(&self, after_ms: u64) -> Option<u64> {
+        match self {
+            Self::Every { interval_ms } => (after_ms.checked_div(*interval_ms)? + 1).checked_mul(*interval_ms),
+            Self::Cron { expression, zone } => Calendar::new(expression, zone).ok()?.next(after_ms),
+            Self::Always => None,
+        }
+    }
+
+    /// The ticks from the tick `first_ms` on that are due by `now_ms`.
+    #[must_use]
+    pub fn due(&self, first_ms: u64, now_ms: u64) -> Ticks {
+        self.overtaken(first_ms, self.next(now_ms).unwrap_or(now_ms))
+    }
+
+    /// The ticks from the tick `first_ms` on that a later tick has overtaken by `now_ms`; that one alone where there are none.
+    #[must_use]
+    pub fn overtaken(&self, first_ms: u64, now_ms: u64) -> Ticks {
+        let mut ticks = Ticks::one(first_ms);
+        match self {
+            Self::Every { interval_ms } => {
+                ticks.count = now_ms.saturating_sub(first_ms).checked_div(*interval_ms).unwrap_or(1).max(1);
+                ticks.last_ms += (ticks.count - 1) * interval_ms;
+            }
+            Self::Cron { expression, zone } => {
+                let Ok(calendar) = Calendar::new(expression, zone) else { return ticks };
+                let due = std::iter::successors(calendar.next(first_ms), |at_ms| calendar.next(*at_ms));
+                let mut due = due.take_while(|at_ms| *at_ms <= now_ms).peekable();
+                while let Some(last_ms) = due.next().filter(|_| due.peek().is_some() && ticks.count < TICKS_PER_ROW_MAX)
+                {
+                    ticks = Ticks { first_ms, last_ms, count: ticks.count + 1 };
+                }
+            }
+            Self::Always => {}
+        }
+        ticks
+    }
+}
+
+impl std::fmt::Display for Schedule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Every { interval_ms } => write!(f, "every {}", time::short_duration(*interval_ms)),
+            Self::Cron { expression, zone } => write!(f, "{expression} in {zone}"),
+            Self::Always => f.write_str("always"),
+        }
+    }
+}
+
+struct Calendar {
+    cron: Cron,
+    zone: TimeZone,
+}
+
+impl Calendar {
+    fn new(expression: &str, zone: &str) -> Result<Self, TaskError> {
+        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        let parser = parser.sloppy_ranges(true).fixed_time_rule(FixedTimeRule::All).build();
+        let cron = parser.parse(expression).map_err(|error| {
+            let form = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
+            TaskError::invalid("cron", format!("`{expression}` is not understood ({error}); {form}"))
+        })?;
+        // The table in the binary: the machine may have none, or another one than its neighbour.
+        let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| zone.iana_name().is_some());
+        let unknown =
+            || TaskError::invalid("zone", format!("`{zone}` is no time zone; write it as Europe/Stockholm or UTC"));
+        Ok(Self { cron, zone: found.ok_or_else(unknown)? })
+    }
+
+    fn next(&self, after_ms: u64) -> Option<u64> {
+        let after = Timestamp::from_second(i64::try_from(after_ms / 1000).ok()?).ok()?;
+        let next = self.cron.find_next_occurrence(&after.to_zoned_datetime(self.zone.clone()), false).ok()?;
+        u64::try_from(next.timestamp().as_millisecond()).ok()
+    }
+}
+
+/// The cluster's time: the median of the wall clocks of its nodes. Of two in the middle the earlier counts, as a late tick
+/// still runs and an early one cannot be taken back.
+#[must_use]
+pub fn cluster_time(mut clocks_ms: Vec<u64>) -> u64 {
+    clocks_ms.sort_unstable();
+    clocks_ms.get(clocks_ms.len().saturating_sub(1) / 2).copied().unwrap_or(0)
+}
+
+/// A tick as programs get it: `2026-12-19T01:00:00Z`.
+#[must_use]
+pub fn tick_text(tick_ms: u64) -> String {
+    time::rfc3339(tick_ms).replace(".000Z", "Z")
+}

@@ -1,0 +1,467 @@
+//! Tasks as replicated state, and the commands that change it. Commands carry their ticks: no zone table is read here, so
+//! nodes of different releases come to the same state.
+//!
+//! Invariants: a fence is given once. Every tick up to a task's cursor is its run or has a row. A decision counts only if it
+//! comes from the latest leader and names the task's present revision.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX, TICK_AHEAD_MS_MAX};
+use crate::base::shared::Shared;
+use crate::proto::control::Applied;
+use crate::proto::kv::key;
+use crate::proto::mutant::Mutant;
+use crate::proto::tasks::TaskError;
+use crate::proto::tasks::definition::{Definition, On};
+use crate::proto::tasks::ledger::{End, Outcome, Row, Rows, Try};
+use crate::proto::tasks::program::{Holder, Life};
+use crate::proto::tasks::schedule::{Schedule, Ticks, tick_text};
+
+/// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand years.
+pub const FENCE_JUMP: u64 = 1 << 32;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Tasks {
+    pub all: BTreeMap<String, Shared<Task>>,
+    /// Rises with every change of a task.
+    pub revision: u64,
+    /// No removed task had a higher fence.
+    pub fence_floor: u64,
+    /// The latest leader that announced itself.
+    pub leader: Option<Leader>,
+}
+
+/// A leader of the control group, in the order of Raft.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct Leader {
+    pub term: u64,
+    pub node: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// Tells it from a removed task of the same name.
+    pub id: u64,
+    pub revision: u64,
+    pub definition: Definition,
+    pub paused: bool,
+    /// When the last pause ended.
+    pub resumed_ms: u64,
+    /// Only later ticks are still to do.
+    cursor_ms: u64,
+    /// The cursor before it was last moved back.
+    set_aside_ms: u64,
+    /// A schedule that was replaced, with the times after and until which its ticks still need their row.
+    pub replaced: Option<(Schedule, u64, u64)>,
+    /// When somebody last asked for a run by hand, and the last such time that got a run or a row.
+    requested_ms: u64,
+    served_ms: u64,
+    /// The fence of the latest try.
+    pub fence: u64,
+    /// The fence and outcome of the latest report, which may be repeated.
+    reported: Option<(u64, Outcome)>,
+    pub run: Option<Run>,
+    pub rows: Rows,
+}
+
+/// The work for a tick that has no row yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Run {
+    pub tick_ms: u64,
+    pub by_hand: bool,
+    /// None between two tries.
+    pub current: Option<Try>,
+    /// The last try that is over, of those that reached a program.
+    pub last_try: Option<Try>,
+    /// What the row says if no further try ends.
+    pub end: End,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskCommand {
+    /// Makes or changes a task. Its next fence is above `fence_floor`.
+    Put {
+        name: String,
+        definition: Box<Definition>,
+        fence_floor: u64,
+        at_ms: u64,
+    },
+    Remove {
+        name: String,
+    },
+    Change {
+        name: String,
+        change: Box<Change>,
+    },
+    /// Shuts out the decisions of earlier leaders.
+    Lead(Leader),
+}
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Pause,
+    Resume {
+        at_ms: u64,
+    },
+    RunNow {
+        at_ms: u64,
+    },
+    /// A holder reports the end of its try. [`Outcome::Missed`] says that nothing happened, and the try does not count.
+    Report {
+        fence: u64,
+        end: End,
+    },
+    /// The rows up to this number are in the ledger's bucket.
+    Trim {
+        copied: u64,
+    },
+    Decide {
+        leader: Leader,
+        revision: u64,
+        at_ms: u64,
+        decision: Decision,
+    },
+}
+
+/// What the scheduler decides. Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Decision {
+    /// The first try of a run.
+    Begin { tick_ms: u64, by_hand: bool, holder: Holder },
+    /// The next try; it takes the place of one whose holder is silent.
+    Again { holder: Holder },
+    /// Ends a try whose holder reported nothing.
+    Expire { note: String },
+    /// Ends a run that waits for its next try.
+    GiveUp,
+    /// Writes the row of ticks that do not run.
+    Pass { ticks: Ticks, by_hand: bool, end: End },
+    /// Moves a cursor from the far future to the present.
+    Rewind,
+    /// Writes the row of the ticks that a replaced schedule left.
+    CloseSchedule { due: Option<Ticks> },
+}
+
+impl Change {
+    #[must_use]
+    pub fn of(self, name: &str) -> TaskCommand {
+        TaskCommand::Change { name: name.to_owned(), change: Box::new(self) }
+    }
+}
+
+impl TaskCommand {
+    /// For the audit: the rest of a sentence that begins with who gives it.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        match self {
+            Self::Put { name, definition, .. } => {
+                let call = definition.public_call().map(|url| format!(", calls {url}")).unwrap_or_default();
+                format!("sets task `{name}`: {}{call}", definition.schedule)
+            }
+            Self::Remove { name } => format!("removes task `{name}`"),
+            Self::Change { name, change } => match **change {
+                Change::Pause => format!("pauses task `{name}`"),
+                Change::Resume { .. } => format!("resumes task `{name}`"),
+                Change::RunNow { .. } => format!("runs task `{name}` now"),
+                Change::Report { .. } | Change::Trim { .. } | Change::Decide { .. } => {
+                    format!("records a run of task `{name}`")
+                }
+            },
+            Self::Lead(_) => "schedules the tasks".to_owned(),
+        }
+    }
+}
+
+impl Tasks {
+    /// Whether this cluster ever had a task or a program.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        self.revision > 0 || self.leader.is_some()
+    }
+
+    /// # Errors
+    /// [`TaskError::NotFound`].
+    pub fn named(&self, name: &str) -> Result<&Task, TaskError> {
+        self.all.get(name).map(|task| &**task).ok_or_else(|| TaskError::NotFound(name.to_owned()))
+    }
+
+    /// The tasks whose current try is that of a program.
+    pub fn held_by(&self, life: &Life) -> impl Iterator<Item = (&String, &Shared<Task>)> {
+        self.all.iter().filter(move |(_, task)| task.current().is_some_and(|it| it.holder.life.as_ref() == Some(life)))
+    }
+
+    /// # Errors
+    /// [`TaskError`], with the state unchanged.
+    pub fn apply(&mut self, command: TaskCommand) -> Result<Applied, TaskError> {
+        match command {
+            TaskCommand::Put { name, definition, fence_floor, at_ms } => {
+                let task = self.define(&name, *definition, fence_floor, at_ms)?;
+                Ok(self.store(name, task))
+            }
+            TaskCommand::Remove { name } => {
+                let task = self.named(&name)?;
+                // A new task of this name would begin while the old holder still counts on its lease.
+                if task.definition.is_always() && task.run.is_some() {
+                    return Err(TaskError::conflict(&name, "is running; pause it first, which stops its command"));
+                }
+                self.remove(&name);
+                Ok(Applied::Removed)
+            }
+            TaskCommand::Change { name, change } => {
+                let mut task = self.named(&name)?.clone();
+                task.change(&name, *change, self.leader)?;
+                Ok(self.store(name, task))
+            }
+            TaskCommand::Lead(leader) if Some(leader) > self.leader => {
+                self.leader = Some(leader);
+                Ok(Applied::Changed)
+            }
+            TaskCommand::Lead(_) => Ok(Applied::Unchanged),
+        }
+    }
+
+    fn define(&self, name: &str, definition: Definition, fence_floor: u64, at_ms: u64) -> Result<Task, TaskError> {
+        if let Ok(known) = self.named(name) {
+            if (known.definition.on, known.definition.is_always()) != (definition.on, definition.is_always()) {
+                return Err(TaskError::conflict(
+                    name,
+                    "exists, and cannot change `on` or `always`; remove it, or use another name",
+                ));
+            }
+            let mut task = known.clone();
+            task.redefine(definition, at_ms);
+            task.fence = task.fence.max(fence_floor);
+            return Ok(task);
+        }
+        check_name(name)?;
+        if self.all.len() >= TASKS_MAX {
+            return Err(TaskError::Full { what: "tasks".to_owned(), max: TASKS_MAX });
+        }
+        Ok(Task {
+            id: self.revision + 1,
+            revision: 0,
+            definition,
+            paused: false,
+            resumed_ms: 0,
+            cursor_ms: at_ms,
+            set_aside_ms: 0,
+            replaced: None,
+            requested_ms: 0,
+            served_ms: 0,
+            fence: self.fence_floor.max(fence_floor),
+            reported: None,
+            run: None,
+            rows: Rows::default(),
+        })
+    }
+
+    fn store(&mut self, name: String, task: Task) -> Applied {
+        if self.named(&name) == Ok(&task) {
+            return Applied::Unchanged;
+        }
+        self.revision += 1;
+        let before = self.all.insert(name, Task { revision: self.revision, ..task }.into());
+        if before.is_some() { Applied::Changed } else { Applied::Made }
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.fence_floor = self.fence_floor.max(self.all.remove(name).map_or(0, |task| task.fence));
+        self.revision += 1;
+    }
+
+    /// Goes past all numbers that lost voters may have given out.
+    pub fn jump(&mut self) {
+        if self.is_used() {
+            for task in self.all.values_mut() {
+                task.fence += FENCE_JUMP;
+                task.revision += FENCE_JUMP;
+            }
+            self.fence_floor += FENCE_JUMP;
+            self.revision += FENCE_JUMP;
+            self.leader = None;
+        }
+    }
+
+    /// Brings a node's own tasks in step with the cluster's tasks that run on each node.
+    pub fn follow(&mut self, cluster: &Self, now_ms: u64) {
+        let removed = self.all.iter().filter(|(name, task)| cluster.all.get(*name).is_none_or(|it| it.id != task.id));
+        for name in removed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.remove(&name);
+        }
+        // What was due before a node knew of a task is not its work.
+        let known_ms = now_ms.saturating_sub(TASK_ASK_MS_MAX);
+        for (name, wanted) in cluster.all.iter().filter(|(_, task)| task.definition.on == On::Each) {
+            let mut task = self.named(name).cloned().unwrap_or_else(|_new| Task {
+                cursor_ms: wanted.cursor_ms.max(known_ms),
+                served_ms: wanted.requested_ms.min(known_ms),
+                fence: self.fence_floor,
+                replaced: None,
+                ..Task::clone(wanted)
+            });
+            task.redefine(wanted.definition.clone(), wanted.cursor_ms);
+            task.fence = task.fence.max(wanted.fence);
+            (task.paused, task.resumed_ms, task.requested_ms) = (wanted.paused, wanted.resumed_ms, wanted.requested_ms);
+            self.store(name.clone(), task);
+        }
+    }
+}
+
+/// # Errors
+/// The name breaks the rule of tasks, which is that of buckets.
+pub fn check_name(name: &str) -> Result<(), TaskError> {
+    let rule =
+        format!("a task's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit");
+    key::check_bucket_name(name).map_err(|_of_buckets| TaskError::invalid("name", rule))
+}
+
+impl Task {
+    /// The try that goes on.
+    #[must_use]
+    pub fn current(&self) -> Option<&Try> {
+        self.run.as_ref()?.current.as_ref()
+    }
+
+    /// When somebody asked for a run by hand that has not begun.
+    #[must_use]
+    pub fn requested_ms(&self) -> Option<u64> {
+        (self.requested_ms != self.served_ms).then_some(self.requested_ms)
+    }
+
+    /// The moment after which ticks are still to do. A cursor that was set aside counts again when the clock leaps back to it:
+    /// then the early clock was the wrong one.
+    #[must_use]
+    pub fn cursor_ms(&self, now_ms: u64) -> u64 {
+        let is_back = now_ms > self.cursor_ms + TICK_AHEAD_MS_MAX && self.set_aside_ms <= now_ms + TICK_AHEAD_MS_MAX;
+        if is_back { self.cursor_ms.max(self.set_aside_ms) } else { self.cursor_ms }
+    }
+
+    fn redefine(&mut self, definition: Definition, at_ms: u64) {
+        if definition.schedule != self.definition.schedule {
+            self.replaced.get_or_insert((self.definition.schedule.clone(), self.cursor_ms, at_ms));
+            self.cursor_ms = self.cursor_ms.max(at_ms);
+        }
+        self.definition = definition;
+    }
+
+    fn change(&mut self, name: &str, change: Change, latest: Option<Leader>) -> Result<(), TaskError> {
+        match change {
+            Change::Pause => self.paused = true,
+            Change::Resume { at_ms } if self.paused => (self.paused, self.resumed_ms) = (false, at_ms),
+            Change::Resume { .. } => {}
+            Change::RunNow { .. } if self.definition.is_always() => {
+                return Err(TaskError::conflict(name, "has no schedule: it runs whenever a program is there for it"));
+            }
+            Change::RunNow { .. } if self.run.is_some() => {
+                return Err(TaskError::conflict(name, "has a run under way"));
+            }
+            // Odd, so that its idempotency key is not that of a tick on a whole second.
+            Change::RunNow { at_ms } => self.requested_ms = at_ms | 1,
+            Change::Report { fence, end } if self.current().is_some_and(|it| it.fence == fence) => {
+                self.reported = Some((fence, end.outcome));
+                self.end_try(end);
+            }
+            Change::Report { fence, end } if self.reported == Some((fence, end.outcome)) => {}
+            Change::Report { fence, .. } => return Err(TaskError::Fenced { given: fence, latest: self.fence }),
+            Change::Trim { copied } => self.rows.trim(copied),
+            Change::Decide { leader, revision, at_ms, decision } => {
+                let is_deposed = Some(leader) != latest && !Mutant::ObeyADeposedLeader.is_on();
+                if is_deposed || (revision != self.revision && !Mutant::DecideOnAnOldRevision.is_on()) {
+                    return Err(TaskError::Stale);
+                }
+                self.decide(decision, at_ms);
+            }
+        }
+        Ok(())
+    }
+
+    fn decide(&mut self, decision: Decision, at_ms: u64) {
+        match decision {
+            Decision::Begin { tick_ms, by_hand, holder } => {
+                self.begin_run(tick_ms, by_hand, at_ms);
+                self.begin_try(holder, None, at_ms);
+            }
+            Decision::Again { holder } => {
+                let silent = self.current().map(|current| current.holder.clone());
+                self.end_try(End::new(Outcome::Unknown, "it fell silent, and another took over", at_ms));
+                if self.definition.is_always() {
+                    self.begin_run(at_ms, false, at_ms);
+                }
+                self.begin_try(holder, silent, at_ms);
+            }
+            Decision::Expire { note } => self.end_try(End::new(Outcome::Unknown, &note, at_ms)),
+            Decision::GiveUp => self.end_run(),
+            Decision::Pass { ticks, by_hand, end } => {
+                self.advance(ticks.last_ms, by_hand);
+                self.record(ticks, by_hand, None, end);
+            }
+            Decision::CloseSchedule { due } => {
+                self.replaced = None;
+                if let Some(ticks) = due {
+                    self.record(ticks, false, None, End::new(Outcome::Skipped, "the schedule was changed", at_ms));
+                }
+            }
+            Decision::Rewind => {
+                let ahead = tick_text(self.cursor_ms);
+                let note =
+                    format!("the last tick, {ahead}, lies in the future and is set aside: the clocks were wrong");
+                self.record(
+                    Ticks { count: 0, ..Ticks::one(at_ms) },
+                    false,
+                    None,
+                    End::new(Outcome::Skipped, &note, at_ms),
+                );
+                (self.set_aside_ms, self.cursor_ms, self.resumed_ms) = (self.cursor_ms, at_ms, 0);
+            }
+        }
+    }
+
+    fn advance(&mut self, tick_ms: u64, by_hand: bool) {
+        if by_hand { self.served_ms = tick_ms } else { self.cursor_ms = tick_ms }
+    }
+
+    fn begin_run(&mut self, tick_ms: u64, by_hand: bool, at_ms: u64) {
+        self.advance(tick_ms, by_hand);
+        self.run =
+            Some(Run { tick_ms, by_hand, current: None, last_try: None, end: End::new(Outcome::Missed, "", at_ms) });
+    }
+
+    fn begin_try(&mut self, holder: Holder, silent: Option<Holder>, began_ms: u64) {
+        let Some(run) = &mut self.run else { return };
+        self.fence += 1;
+        let number = run.last_try.as_ref().map_or(1, |last| last.number + 1);
+        let taken_over_from = silent.or_else(|| run.last_try.as_ref()?.taken_over_from.clone());
+        run.current = Some(Try { holder, fence: self.fence, number, began_ms, taken_over_from });
+    }
+
+    fn end_try(&mut self, end: End) {
+        let Some(run) = &mut self.run else { return };
+        let Some(ended) = run.current.take() else { return };
+        if end.outcome == Outcome::Missed {
+            if run.last_try.is_none() {
+                run.end = end;
+            }
+            return;
+        }
+        let is_last =
+            end.outcome == Outcome::Ok || ended.number >= self.definition.tries || self.definition.is_always();
+        (run.last_try, run.end) = (Some(ended), end);
+        if is_last {
+            self.end_run();
+        }
+    }
+
+    fn end_run(&mut self) {
+        if let Some(run) = self.run.take() {
+            self.record(Ticks::one(run.tick_ms), run.by_hand, run.last_try, run.end);
+        }
+    }
+
+    fn record(&mut self, ticks: Ticks, by_hand: bool, last_try: Option<Try>, end: End) {
+        // A change writes one row at most, and revisions do not repeat even after a recovery.
+        self.rows.push(Row { number: self.revision, ticks, by_hand, last_try, end });
+    }
+}

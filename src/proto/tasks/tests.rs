@@ -1,0 +1,301 @@
+//! The failures of tasks one by one, and their stored bytes. The simulator mixes them (`tests/it/sim/tasks.rs`).
+
+use serde_json::{Value, json};
+
+use super::TaskError;
+use super::definition::{Document, On};
+use super::ledger::{BUCKET, End, Outcome, Row};
+use super::program::{Holder, Life, Program};
+use super::schedule::Ticks;
+use super::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
+use super::state::{Change, Decision, FENCE_JUMP, Leader, Task, TaskCommand, Tasks};
+use crate::base::codec;
+use crate::base::id::NodeId;
+use crate::proto::control::layout::tests::grown;
+use crate::proto::control::{Command, Refused, State};
+
+const MINUTE: u64 = 60_000;
+const YEAR: u64 = 365 * 1440 * MINUTE;
+const START: u64 = 56 * YEAR;
+
+fn put(name: &str, document: Value) -> TaskCommand {
+    let definition = Box::new(serde_json::from_value::<Document>(document).unwrap().parse().unwrap());
+    TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: START }
+}
+
+fn holder(name: &str) -> Holder {
+    Holder { node: "n1".to_owned(), life: Some(Life::new(name, 10_000, 1).unwrap()), ticket: 0 }
+}
+
+/// A leader with the task `t`.
+struct Site {
+    tasks: Tasks,
+    scheduler: Scheduler,
+    now: Now,
+}
+
+impl Site {
+    fn new(document: Value) -> Self {
+        let mut tasks = Tasks::default();
+        tasks.apply(put("t", document)).unwrap();
+        let scheduler = Scheduler::new(Leader::default(), On::One, &tasks);
+        Self { tasks, scheduler, now: Now { steady_ms: 0, wall_ms: START, confirmed_ago_ms: 0 } }
+    }
+
+    fn task(&self) -> &Task {
+        &self.tasks.all["t"]
+    }
+
+    fn set_clock(&mut self, wall_ms: u64) {
+        self.now.wall_ms = wall_ms;
+        while let Some(command) = self.scheduler.poll(&self.tasks, self.now).pop() {
+            self.tasks.apply(command).unwrap();
+        }
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.now.steady_ms += 1000;
+            self.set_clock(self.now.wall_ms + 1000);
+        }
+    }
+
+    fn ask(&mut self, request: TaskRequest) -> TaskResponse {
+        match self.scheduler.handle(&self.tasks, request, self.now) {
+            Step::Answer(response) => response,
+            Step::Propose { command, then } => {
+                self.tasks.apply(command).unwrap();
+                self.ask(then)
+            }
+        }
+    }
+
+    fn take_of(&mut self, task: &str, who: &str) -> Option<Lease> {
+        let response = self.ask(TaskRequest::Take { name: task.to_owned(), holder: holder(who), is_repeated: false });
+        if let TaskResponse::Lease(lease) = response { Some(lease) } else { None }
+    }
+
+    fn take(&mut self, who: &str) -> Option<Lease> {
+        self.take_of("t", who)
+    }
+
+    fn done(&mut self, fence: u64) -> Result<(), TaskError> {
+        self.tasks.apply(Change::Report { fence, end: End::new(Outcome::Ok, "", self.now.wall_ms) }.of("t")).map(drop)
+    }
+
+    /// The tick that runs at this time.
+    fn run_at(&mut self, wall_ms: u64) -> Option<u64> {
+        self.set_clock(wall_ms);
+        let lease = self.take("a")?;
+        self.done(lease.fence).unwrap();
+        Some(lease.tick_ms)
+    }
+
+    fn rows(&self) -> Vec<(&'static str, u64)> {
+        self.task().rows.all().iter().map(|row| (row.end.outcome.name(), row.ticks.count)).collect()
+    }
+}
+
+#[test]
+fn after_four_hours_off_the_latest_tick_runs_unless_it_is_too_late() {
+    for (field, schedule) in [("every", "10m"), ("cron", "*/10 * * * *")] {
+        let mut site = Site::new(json!({ field: schedule }));
+        assert_eq!(site.run_at(START + 245 * MINUTE), Some(START + 240 * MINUTE));
+        assert_eq!(site.rows(), [("missed", 23), ("ok", 1)]);
+        let mut site = Site::new(json!({ field: schedule, "late": "4m" }));
+        assert_eq!((site.run_at(START + 245 * MINUTE), site.rows()), (None, vec![("missed", 24)]));
+    }
+}
+
+#[test]
+fn a_run_that_a_long_power_cut_broke_off_gives_way_to_the_latest_tick() {
+    let mut site = Site::new(json!({ "every": "1h" }));
+    site.set_clock(START + 60 * MINUTE);
+    site.take("a").unwrap();
+    site.set_clock(START + 300 * MINUTE);
+    site.wait(10);
+    assert_eq!(site.take("b").unwrap().tick_ms, START + 300 * MINUTE);
+    assert_eq!(site.rows(), [("unknown", 1), ("missed", 3)]);
+}
+
+#[test]
+fn a_clock_that_goes_back_runs_no_tick_again() {
+    let mut site = Site::new(json!({ "every": "10m" }));
+    assert!(site.run_at(START + 10 * MINUTE).is_some());
+    for back in [MINUTE, 1440 * MINUTE, 26 * YEAR] {
+        assert_eq!(site.run_at(START - back), None);
+        assert_eq!(site.run_at(START + 11 * MINUTE), None, "{back}");
+    }
+    assert_eq!(site.run_at(START + 20 * MINUTE), Some(START + 20 * MINUTE));
+}
+
+#[test]
+fn a_last_tick_ten_years_ahead_is_set_aside() {
+    let mut site = Site::new(json!({ "cron": "0 0 * * *" }));
+    assert!(site.run_at(START + 10 * YEAR).is_some());
+    assert_eq!(site.run_at(START + MINUTE), None);
+    assert_eq!(site.run_at(START + 1440 * MINUTE), Some(START + 1440 * MINUTE));
+    assert_eq!(site.rows(), [("missed", 3649), ("ok", 1), ("skipped", 0), ("ok", 1)]);
+}
+
+#[test]
+fn a_silent_holder_keeps_its_try_until_another_asks_for_it() {
+    for another_asks in [false, true] {
+        let mut site = Site::new(json!({ "every": "10m" }));
+        site.wait(600);
+        assert_eq!(site.take("a").unwrap().good_for_ms, 9000);
+        site.wait(9);
+        assert_eq!(site.take("b"), None);
+        site.wait(1);
+        if another_asks {
+            assert_eq!(site.take("b").map(|lease| (lease.fence, lease.try_number)), Some((2, 2)));
+            assert_eq!(site.done(1), Err(TaskError::Fenced { given: 1, latest: 2 }));
+        } else {
+            assert_eq!((site.done(1), site.done(1), site.rows()), (Ok(()), Ok(()), vec![("ok", 1)]));
+        }
+    }
+}
+
+#[test]
+fn a_leader_that_stood_still_counts_silence_anew_and_a_single_try_ends_as_unknown() {
+    let mut site = Site::new(json!({ "every": "10m", "tries": 1 }));
+    site.wait(600);
+    site.take("a").unwrap();
+    site.now.steady_ms += 30_000;
+    site.wait(10);
+    assert_eq!(site.rows(), []);
+    site.wait(1);
+    assert_eq!((site.take("b"), site.rows()), (None, vec![("unknown", 1)]));
+}
+
+#[test]
+fn a_tick_during_a_run_is_skipped_or_waits_and_a_pause_is_one_row() {
+    for (overlap, next) in [("skip", None), ("wait", Some(START + 2 * MINUTE))] {
+        let mut site = Site::new(json!({ "every": "1m", "overlap": overlap }));
+        site.wait(60);
+        site.take("a").unwrap();
+        site.wait(61);
+        site.done(1).unwrap();
+        assert_eq!(site.run_at(site.now.wall_ms), next);
+        site.tasks.apply(Change::Pause.of("t")).unwrap();
+        assert_eq!(site.run_at(START + 9 * MINUTE), None);
+        site.tasks.apply(Change::Resume { at_ms: site.now.wall_ms }.of("t")).unwrap();
+        assert_eq!((site.run_at(site.now.wall_ms), &site.rows()[2..]), (None, &[("skipped", 7)][..]));
+    }
+}
+
+#[test]
+fn a_lost_answer_costs_no_try_and_a_pause_lets_none_follow() {
+    let mut site = Site::new(json!({ "every": "1m" }));
+    site.wait(60);
+    assert_eq!(site.take("a").unwrap(), site.take("a").unwrap());
+    site.tasks.apply(Change::Pause.of("t")).unwrap();
+    site.wait(10);
+    assert_eq!((site.take("b"), site.rows()), (None, vec![("unknown", 1)]));
+}
+
+#[test]
+fn a_new_definition_leaves_no_tick_without_a_row_and_may_raise_the_fence() {
+    let mut site = Site::new(json!({ "every": "1m" }));
+    site.wait(61);
+    let TaskCommand::Put { name, definition, .. } = put("t", json!({ "every": "1h" })) else { panic!() };
+    site.tasks.apply(TaskCommand::Put { name, definition, fence_floor: 70, at_ms: site.now.wall_ms }).unwrap();
+    site.run_at(START + 60 * MINUTE).unwrap();
+    assert_eq!((site.rows(), site.task().fence), (vec![("skipped", 1), ("ok", 1)], 71));
+}
+
+#[test]
+fn a_name_belongs_to_one_life_until_it_is_silent_also_after_an_election() {
+    let beat = |site: &mut Site, random, is_new| {
+        let program = Program { life: Life::new("p", 10_000, random).unwrap(), node: "n1".to_owned(), url: None };
+        matches!(site.ask(TaskRequest::Program { program, is_new }), TaskResponse::Program { .. })
+    };
+    let mut site = Site::new(json!({ "always": true }));
+    assert!(beat(&mut site, 1, true) && !beat(&mut site, 2, true));
+    site.scheduler = Scheduler::new(Leader { term: 2, node: 2 }, On::One, &site.tasks);
+    assert!(!beat(&mut site, 2, true) && beat(&mut site, 1, false));
+    site.wait(10);
+    assert!(beat(&mut site, 2, true) && !beat(&mut site, 1, false));
+}
+
+#[test]
+fn tasks_starts_and_waiting_rows_are_bounded() {
+    let mut site = Site::new(json!({ "every": "10m" }));
+    for tick in 1..=100 {
+        site.wait(1);
+        site.run_at(START + tick * 10 * MINUTE).unwrap();
+    }
+    assert_eq!((site.rows().len(), site.rows().iter().map(|(_, ticks)| ticks).sum()), (56, 100));
+    let made =
+        (0..300).filter(|name| site.tasks.apply(put(&name.to_string(), json!({ "always": true }))).is_ok()).count();
+    site.wait(1);
+    assert_eq!((made, (0..made).filter_map(|name| site.take_of(&name.to_string(), "a")).count()), (199, 20));
+}
+
+#[test]
+fn fences_rise_over_a_removal_and_a_recovery() {
+    let mut site = Site::new(json!({ "always": true }));
+    let remove = || TaskCommand::Remove { name: "t".to_owned() };
+    site.take("a").unwrap();
+    assert!(site.tasks.apply(remove()).is_err());
+    site.done(1).unwrap();
+    site.tasks.apply(remove()).and_then(|_| site.tasks.apply(put("t", json!({ "always": true })))).unwrap();
+    assert_eq!(site.take("a").unwrap().fence, 2);
+    site.tasks.jump();
+    site.wait(11);
+    assert_eq!(site.take("b").unwrap().fence, FENCE_JUMP + 3);
+    let mut lost = State::begun_again(grown().birth.unwrap());
+    lost.apply(Command::Task(put("t", json!({ "always": true })))).unwrap();
+    assert_eq!(lost.tasks.all["t"].fence, FENCE_JUMP);
+}
+
+#[test]
+fn tasks_wait_for_the_last_old_release_and_are_stored_with_or_without_an_update() {
+    let (mut state, command) = (grown(), Command::Task(put("t", json!({ "always": true }))));
+    state.members.get_mut(&NodeId(2)).unwrap().release = "0.1.0".to_owned();
+    assert!(matches!(state.apply(command.clone()), Err(Refused::Task(TaskError::OldRelease(_)))));
+    state.members.values_mut().for_each(|member| member.release = "0.2.0".to_owned());
+    state.apply(command).unwrap();
+    assert!(state.buckets.contains_key(BUCKET));
+    for newest in ["", "0.3.0"] {
+        state.update.newest = newest.to_owned();
+        assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
+    }
+}
+
+#[test]
+fn commands_state_and_rows_are_stored_in_these_bytes() {
+    let (leader, end) = (Leader { term: 3, node: 2 }, |outcome| End::new(outcome, "note", 9));
+    let decide = |revision, decision| Change::Decide { leader, revision, at_ms: 8, decision }.of("t");
+    let commands = vec![
+        put("t", json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" })),
+        TaskCommand::Lead(leader),
+        decide(1, Decision::Begin { tick_ms: 5, by_hand: false, holder: holder("a") }),
+        decide(2, Decision::Again { holder: holder("b") }),
+        decide(3, Decision::Expire { note: "late".to_owned() }),
+        decide(4, Decision::GiveUp),
+        decide(5, Decision::Pass { ticks: Ticks::one(6), by_hand: false, end: end(Outcome::Missed) }),
+        decide(6, Decision::Rewind),
+        Change::RunNow { at_ms: 7 }.of("t"),
+        decide(8, Decision::Begin { tick_ms: 7, by_hand: true, holder: holder("a") }),
+        Change::Report { fence: 3, end: end(Outcome::Failed) }.of("t"),
+        Change::Pause.of("t"),
+        Change::Resume { at_ms: 4 }.of("t"),
+        Change::Trim { copied: 1 }.of("t"),
+        put("t", json!({ "every": "1h" })),
+        decide(13, Decision::CloseSchedule { due: None }),
+        put("t", json!({ "cron": "@daily" })),
+        put("e", json!({ "every": "10s", "on": "each", "call": "http://localhost" })),
+        put("a", json!({ "always": true })),
+        TaskCommand::Remove { name: "a".to_owned() },
+    ];
+    let mut tasks = Tasks::default();
+    for command in &commands {
+        tasks.apply(command.clone()).unwrap();
+    }
+    let row = &tasks.all["t"].rows.all()[0];
+    let commands = commands.into_iter().flat_map(|command| Command::Task(command).to_bytes()).collect();
+    let stored = [commands, postcard::to_stdvec(&tasks).unwrap(), row.encode(Some("n1"))];
+    assert_eq!(Row::decode(&stored[2]), Some((row.clone(), Some("n1".to_owned()))));
+    assert_eq!(stored.map(|bytes| codec::hex(&bytes)).join("\n"), include_str!("golden_v1.hex").trim());
+}

@@ -1,0 +1,43 @@
+//! The state of the tasks that run on each node, in the file `tasks` of the data directory: written whole, synced, renamed.
+
+use std::path::Path;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::codec;
+use crate::base::shared::Shared;
+use crate::proto::tasks::state::Tasks;
+use crate::store::data_dir;
+
+const NAME: &str = "tasks";
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"local tasks";
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct LocalTasks {
+    pub tasks: Shared<Tasks>,
+    /// The revision of the cluster's tasks that they follow. After a start, the control state may be older for a moment.
+    pub followed: u64,
+}
+
+/// Without a readable file, the tasks go on with their next tick.
+#[must_use]
+pub fn read(dir: &Path) -> LocalTasks {
+    let read =
+        fs::read(dir.join(NAME)).and_then(|bytes| codec::unseal(VERSION, CONTEXT, &bytes).map_err(io::Error::other));
+    read.unwrap_or_else(|error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(%error, "the file `tasks` cannot be read; tasks on this machine go on with their next tick");
+        }
+        LocalTasks::default()
+    })
+}
+
+/// Returns when the file is durable. Blocks on the disk.
+///
+/// # Errors
+/// Of the operating system; the old file is still there then.
+pub fn write(dir: &Path, local: &LocalTasks) -> io::Result<()> {
+    data_dir::write_whole(&dir.join(NAME), &codec::seal(VERSION, CONTEXT, local))
+}
