@@ -19,6 +19,9 @@ const ABORT: i32 = 6;
 /// What the kernel ends a process by that takes too much memory.
 const KILL: i32 = 9;
 
+/// Rules out the first thing that everybody suspects behind signal 9.
+pub const NO_OOM_KILL: &str = "the kernel killed no process for memory in that time";
+
 /// Last lines of the log in a brief report: 16 KiB at the most.
 const BRIEF_LINES: usize = 8;
 
@@ -33,6 +36,8 @@ pub struct Findings<'a> {
     pub threads: &'a [String],
     /// The kernel says that it ended it for memory; with the group's limit, where there is one.
     pub out_of_memory: Option<Option<u64>>,
+    /// The kernel killed no process for memory while it ran.
+    pub no_oom_kill: bool,
     /// It was asked to stop before.
     pub asked_to_stop: bool,
     /// How large its files may become.
@@ -87,6 +92,10 @@ impl Findings<'_> {
             return (Kind::Panic, format!("panic: {}", said.message));
         }
         match (signal, code) {
+            (Some(KILL), _) if self.no_oom_kill => (
+                Kind::Signal,
+                format!("SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"),
+            ),
             (Some(signal), _) => (Kind::Signal, crash::signal_in_words(signal)),
             (None, code) => (Kind::Exit, self.exit_in_words(code)),
         }
@@ -206,6 +215,7 @@ mod tests {
             bitten: false,
             threads: &[],
             out_of_memory: None,
+            no_oom_kill: false,
             asked_to_stop: false,
             file_limit: None,
             thread_limit: None,
@@ -217,6 +227,15 @@ mod tests {
     fn judge(raw: i32, bitten: bool, out_of_memory: Option<Option<u64>>, story: &CrashContext) -> (Kind, String) {
         let status = Some(ExitStatus::from_raw(raw));
         Findings { status, bitten, out_of_memory, ..nothing(story) }.judge()
+    }
+
+    #[test]
+    fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
+        let story = CrashContext::default();
+        let of =
+            |no_oom_kill| Findings { status: Some(ExitStatus::from_raw(9)), no_oom_kill, ..nothing(&story) }.judge().1;
+        assert!(of(true).contains("a person or a program killed it"), "{}", of(true));
+        assert!(of(false).contains("or by the kernel"), "{}", of(false));
     }
 
     #[test]

@@ -31,6 +31,18 @@ pub fn boot() -> String {
     read("/proc/sys/kernel/random/boot_id").trim().to_owned()
 }
 
+/// Processes that the kernel has killed for memory since the machine started; none where it does not say.
+#[must_use]
+pub fn oom_kills() -> Option<u64> {
+    number(&read("/proc/vmstat"), "oom_kill")
+}
+
+/// Whether [`oom_kills`] is known, and still what it was `before`.
+#[must_use]
+pub fn no_oom_kill_since(before: Option<u64>) -> bool {
+    before.is_some() && before == oom_kills()
+}
+
 /// The number in a line of `name number`.
 fn number(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([' ', '\t', ':']));

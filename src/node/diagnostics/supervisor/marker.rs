@@ -26,6 +26,9 @@ struct Running {
     supervisor: u32,
     worker: u32,
     started: String,
+    /// See [`procfs::oom_kills`]. Older releases write none.
+    #[serde(default)]
+    oom_kills: Option<u64>,
 }
 
 /// The marker of a data directory.
@@ -54,6 +57,7 @@ impl Marker {
             supervisor: std::process::id(),
             worker,
             started: time::rfc3339(time::wall_ms()),
+            oom_kills: procfs::oom_kills(),
         };
         let written = serde_json::to_vec(&now).map_err(std::io::Error::other);
         if let Err(error) = written.and_then(|bytes| data_dir::write_whole(&self.path, &bytes)) {
@@ -81,11 +85,16 @@ impl Marker {
 fn report(before: &Running, data: &Path) -> Option<Report> {
     // A report that is of nobody would be of no use to others.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
-    let Running { boot, started, .. } = before;
+    let Running { boot, started, oom_kills, .. } = before;
     let reason = if *boot == procfs::boot() {
+        let memory = if procfs::no_oom_kill_since(*oom_kills) {
+            format!(", and {}", classify::NO_OOM_KILL)
+        } else {
+            String::new()
+        };
         format!(
             "{UNNOTED}: all its processes were killed at once (SIGKILL of the group, or a container that was stopped hard), or its \
-             disk could not be written; it had run since {started}"
+             disk could not be written; the machine did not restart{memory}; it had run since {started}"
         )
     } else {
         format!(
@@ -128,6 +137,7 @@ mod tests {
         assert_eq!(second.note_holding(true, 9, data), None, "its own worker before");
         let report = Crashes::of(data).read(&made.id).unwrap().unwrap();
         assert!(report.kind == Kind::Power && report.reason.contains("killed at once"), "{}", report.reason);
+        assert!(report.reason.contains("the machine did not restart"), "{}", report.reason);
         assert!(report == made && report.since_ms.is_some_and(|since_ms| since_ms <= report.at_ms), "{report:?}");
         let path = data.join("blackbox/running.json");
         let marked = std::fs::read_to_string(&path).unwrap().replace(&procfs::boot(), "another");

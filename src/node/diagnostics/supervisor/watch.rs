@@ -62,6 +62,8 @@ pub(super) struct Watched {
     pid: u32,
     /// Its control group, and how often somebody was ended in it for memory before.
     group: Option<(Group, u64)>,
+    /// See [`procfs::oom_kills`]; when it was started.
+    oom_kills: Option<u64>,
     /// How often the system had refused a thread when it was started.
     refused: Option<u64>,
     memory: Memory,
@@ -89,6 +91,7 @@ impl Watched {
             bitten: None,
             pid: 0,
             group: None,
+            oom_kills: None,
             refused: None,
             memory: Memory::default(),
             open_files: None,
@@ -102,6 +105,7 @@ impl Watched {
     /// Starts it with its deck.
     pub(super) fn start<T>(&mut self, start: impl FnOnce(Option<String>) -> io::Result<T>) -> io::Result<T> {
         self.note_group();
+        self.oom_kills = procfs::oom_kills();
         self.refused = procfs::thread_limit().map(|limit| limit.refused);
         match &self.deck {
             Some(deck) => deck.hand_to(|number| start(Some(number))),
@@ -190,6 +194,7 @@ impl Watched {
             bitten: self.bitten.is_some(),
             threads: &self.threads,
             out_of_memory,
+            no_oom_kill: procfs::no_oom_kill_since(self.oom_kills),
             asked_to_stop,
             file_limit: file_size::limit(),
             thread_limit: self.threads_refused(),
