@@ -2,6 +2,7 @@
 //! that opens peer sockets.
 
 pub mod call;
+pub mod half_open;
 pub mod interfaces;
 mod neighbours;
 pub mod peer;

@@ -44,7 +44,7 @@ mod dial;
 pub mod guest;
 mod lane;
 mod lives;
-mod round_trips;
+pub mod round_trips;
 mod serve;
 mod stream;
 pub mod trouble;
@@ -379,6 +379,12 @@ impl Peers {
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
         peers.get(&node)?.out.of(dial::TIMED).round_trip()
+    }
+
+    /// The last pings to a peer.
+    #[must_use]
+    pub fn pings(&self, node: NodeId) -> round_trips::Pings {
+        self.0.peers.read().get(&node).map(|peer| peer.out.of(dial::TIMED).pings()).unwrap_or_default()
     }
 
     /// How long ago anything came from a peer, a sign of life among it; none where nothing ever did.

@@ -95,6 +95,12 @@ pub const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 pub const PEER_PING_EVERY: Duration = Duration::from_millis(500);
 /// The last round trips to a peer that are looked at, one each half second: a moment's jam is none.
 pub const ROUND_TRIPS_KEPT: usize = 20;
+/// Pings of which it is kept whether they were late: those of a minute.
+pub const PINGS_KEPT: usize = 120;
+/// A ping is late where it takes this much longer than the fastest: TCP sends a lost packet again after 200 ms at the earliest.
+pub const PING_LATE: Duration = Duration::from_millis(180);
+/// Bytes of the kernel's list of connections that are looked through: about 25,000 of them.
+pub const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// How long it may be silent before it is taken for dead: three signs of life late.
 pub const PEER_SILENCE_MAX: Duration = Duration::from_secs(2);
 /// How long the later of two machines with one node's number must be silent before the earlier is spoken with again: longer

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::base::limits::PEER_CALLS_MAX;
 use crate::base::time;
-use crate::net::peer::round_trips::RoundTrips;
+use crate::net::peer::round_trips::{Pings, RoundTrips};
 use crate::net::peer::stream::{LastReceived, Queue};
 use crate::net::peer::trouble::Trouble;
 use crate::net::peer::waiting::Waiting;
@@ -167,6 +167,10 @@ impl OutLane {
         self.round_trips().middle()
     }
 
+    pub(super) fn pings(&self) -> Pings {
+        self.round_trips().pings()
+    }
+
     fn round_trips(&self) -> MutexGuard<'_, RoundTrips> {
         self.round_trips.lock()
     }
@@ -193,7 +197,7 @@ impl OutLane {
 
     pub(super) fn up(&self, address: SocketAddr) {
         self.heard.now();
-        *self.round_trips() = RoundTrips::default();
+        self.round_trips().reconnected();
         self.state().turn(LaneState::Up, Some(address), None);
     }
 

@@ -3,7 +3,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::base::limits::ROUND_TRIPS_KEPT;
+use crate::base::limits::{PING_LATE, PINGS_KEPT, ROUND_TRIPS_KEPT};
+
+/// The last pings to a peer. TCP hides a lost packet, but not the wait for it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pings {
+    pub answered: usize,
+    /// Of those; see [`PING_LATE`].
+    pub late: usize,
+}
 
 /// The last ones.
 #[derive(Debug, Default)]
@@ -11,9 +19,22 @@ pub(super) struct RoundTrips {
     /// When those that have no answer yet were asked for: answers come in their order.
     asked: VecDeque<Instant>,
     took: VecDeque<Duration>,
+    /// As `took`, but more of them, and over all connections: a link that loses packets also breaks.
+    history: VecDeque<Duration>,
 }
 
 impl RoundTrips {
+    /// A new connection answers no ping of the old one.
+    pub(super) fn reconnected(&mut self) {
+        self.asked.clear();
+        self.took.clear();
+    }
+
+    pub(super) fn pings(&self) -> Pings {
+        let late_from = self.history.iter().min().copied().unwrap_or_default() + PING_LATE;
+        Pings { answered: self.history.len(), late: self.history.iter().filter(|took| **took >= late_from).count() }
+    }
+
     pub(super) fn ask(&mut self, now: Instant) {
         // A connection without an answer for so long is ended before.
         if self.asked.len() < ROUND_TRIPS_KEPT {
@@ -28,6 +49,10 @@ impl RoundTrips {
             self.took.pop_front();
         }
         self.took.push_back(now.saturating_duration_since(asked));
+        if self.history.len() >= PINGS_KEPT {
+            self.history.pop_front();
+        }
+        self.history.extend(self.took.back());
     }
 
     /// The middle of the last ones; none before there are some.
@@ -42,9 +67,20 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
-    use super::RoundTrips;
+    use super::{Pings, RoundTrips};
     use crate::base::limits::ROUND_TRIPS_KEPT;
     use crate::base::time;
+
+    #[test]
+    fn late_pings_are_counted_over_connections_and_a_long_way_makes_none_late() {
+        let (mut trips, now) = (RoundTrips::default(), time::mono());
+        for ms in [300, 510, 320, 900] {
+            trips.ask(now);
+            trips.answered(now + Duration::from_millis(ms));
+            trips.reconnected();
+        }
+        assert_eq!(trips.pings(), Pings { answered: 4, late: 2 });
+    }
 
     #[test]
     fn the_middle_of_the_last_ones_is_told_and_a_single_slow_one_is_none() {

@@ -14,6 +14,7 @@ use crate::base::time;
 use crate::control::consensus::Consensus as _;
 use crate::control::group::Group;
 use crate::control::lane::{Call, LaneError, RaftLane};
+use crate::net::peer::round_trips::Pings;
 use crate::net::peer::twins::Twin;
 use crate::net::peer::{CallError, Inbox, Peers};
 use crate::net::wire;
@@ -214,6 +215,10 @@ impl Wire for Lanes {
 
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.peers.as_ref()?.round_trip(to)
+    }
+
+    fn pings(&self, to: NodeId) -> Pings {
+        self.peers.as_ref().map(|peers| peers.pings(to)).unwrap_or_default()
     }
 
     fn heard_ago(&self, from: NodeId) -> Option<Duration> {

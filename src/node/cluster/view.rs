@@ -16,6 +16,7 @@ use crate::base::limits::{
 };
 use crate::base::{rng, time};
 use crate::control::consensus::Consensus as _;
+use crate::net::peer::round_trips::Pings;
 use crate::node::Node;
 use crate::node::error::NodeError;
 use crate::proto::cluster::ring::layout;
@@ -67,6 +68,9 @@ pub trait Wire: Send + Sync + 'static {
 
     /// How long the smallest question to a member and its answer take of late; none where that is not known.
     fn round_trip(&self, to: NodeId) -> Option<Duration>;
+
+    /// The last pings to a member.
+    fn pings(&self, to: NodeId) -> Pings;
 
     /// How long ago anything came from a member; none where nothing ever did.
     fn heard_ago(&self, from: NodeId) -> Option<Duration>;
@@ -289,6 +293,11 @@ impl Node {
     /// How long the smallest question to another node and its answer take of late.
     pub(in crate::node) fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.0.cluster.wire.get()?.round_trip(to)
+    }
+
+    /// The last pings to another node.
+    pub(in crate::node) fn pings(&self, to: NodeId) -> Pings {
+        self.0.cluster.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
     }
 
     /// Whether anything comes from another node, on whatever connection: who hears nobody says little of itself, and its

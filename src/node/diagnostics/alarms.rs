@@ -67,6 +67,11 @@ pub struct Alarms {
 }
 
 impl Alarms {
+    /// Percent of the last seconds for which this node's timers ran late.
+    pub(in crate::node) fn late_percent(&self) -> u64 {
+        self.lateness.lock().late().0
+    }
+
     /// By how much this node's clock is behind those of most others; 0 where it is right, or nobody knows.
     pub(in crate::node) fn behind_ms(&self) -> u64 {
         self.behind_ms.load(Ordering::Relaxed)

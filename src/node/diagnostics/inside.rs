@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+pub mod peers;
 pub mod procfs;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ use crate::base::id::NodeId;
 use crate::base::limits::{INSIDE_BYTES_MAX, INSIDE_FILES_MAX, INSIDE_FRESH};
 use crate::base::tasks::Looked;
 use crate::base::{open_files, release, tasks, time};
+use crate::node::diagnostics::inside::peers::PeerView;
 use crate::node::diagnostics::top_clients::AskerView;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
@@ -40,6 +42,9 @@ pub struct Inside {
     /// Who asked most for values in the last minute; nobody where all together asked little.
     #[serde(default)]
     pub askers: Vec<AskerView>,
+    /// What it sees of the others. Older releases tell none.
+    #[serde(default)]
+    pub peers: Vec<PeerView>,
     pub disk: DiskView,
     /// Every key of the configuration. None of them holds a secret.
     pub config: Vec<ConfigLine>,
@@ -66,6 +71,12 @@ pub struct ProcessView {
     pub open_files_max: u64,
     /// Of those that are open, sockets.
     pub sockets: u64,
+    /// Percent of one processor that its service or container may use.
+    #[serde(default)]
+    pub cpu_limit_percent: Option<u64>,
+    /// Percent of the last seconds for which its timers ran late.
+    #[serde(default)]
+    pub late_percent: Option<u64>,
 }
 
 /// A thread.
@@ -216,11 +227,12 @@ impl Node {
             name: who.name.clone(),
             release: release::own().to_owned(),
             at: time::rfc3339(time::wall_ms()),
-            process: process(self.0.started),
+            process: process(self.0.started, self.0.cluster.alarms.late_percent()),
             window_s: window.as_secs(),
             threads: threads(),
             tasks,
             askers: self.askers(),
+            peers: self.peers_inside(),
             disk: self.disk_inside(),
             config: config.collect(),
         }
@@ -238,7 +250,7 @@ impl Node {
     }
 }
 
-fn process(started: Instant) -> ProcessView {
+fn process(started: Instant, late_percent: u64) -> ProcessView {
     let pid = std::process::id();
     let group = procfs::Group::own();
     let memory = procfs::memory(pid, group.as_ref());
@@ -254,6 +266,8 @@ fn process(started: Instant) -> ProcessView {
         open_files: open,
         open_files_max: open_files::limit() as u64,
         sockets,
+        cpu_limit_percent: procfs::processor_limit().map(|limit| limit.percent),
+        late_percent: Some(late_percent),
     }
 }
 

@@ -1,0 +1,49 @@
+//! Who began a TCP connection to this machine and did not finish it: their packets arrive here, and the answers do not arrive there.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::net::IpAddr;
+
+use crate::base::limits::CONNECTIONS_LIST_BYTES_MAX;
+
+/// The kernel's lists of connections.
+const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// `TCP_SYN_RECV`, as those lists write it.
+const SYN_RECEIVED: &str = "03";
+
+/// Their addresses; none where the kernel does not say. Blocks.
+#[must_use]
+pub fn callers() -> BTreeSet<IpAddr> {
+    let lists = LISTS.into_iter().filter_map(|list| File::open(list).ok());
+    let lines =
+        lists.flat_map(|list| BufReader::new(list.take(CONNECTIONS_LIST_BYTES_MAX)).lines().map_while(Result::ok));
+    lines.filter_map(|line| caller(&line)).collect()
+}
+
+/// `line`: number, local address, remote address, state. An address is in words of 32 bits, in the processor's byte order.
+fn caller(line: &str) -> Option<IpAddr> {
+    let mut columns = line.split_whitespace().skip(2);
+    let (hex, _port) = columns.next()?.split_once(':')?;
+    columns.next().filter(|state| *state == SYN_RECEIVED)?;
+    let word = |at: usize| Some(u32::from_str_radix(hex.get(at * 8..at * 8 + 8)?, 16).ok()?.to_ne_bytes());
+    if hex.len() == 8 {
+        return word(0).map(IpAddr::from);
+    }
+    let bytes: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?].concat().try_into().ok()?;
+    Some(IpAddr::from(bytes).to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::caller;
+
+    #[test]
+    fn only_a_half_open_connection_names_its_caller() {
+        let address = Some([10, 77, 0, 2].into());
+        assert_eq!(caller("  1: 01004D0A:1CE8 02004D0A:9C40 03 00000000:00000000"), address);
+        assert_eq!(caller("  1: 0:1CE8 0000000000000000FFFF000002004D0A:9C40 03 0"), address);
+        assert_eq!(caller("  1: 01004D0A:1CE8 02004D0A:9C40 01 00000000:00000000"), None);
+        assert_eq!(caller("  sl  local_address rem_address   st"), None);
+    }
+}
