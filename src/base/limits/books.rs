@@ -139,6 +139,8 @@ pub const BUNDLE_PART_BUDGET: Duration = Duration::from_secs(20);
 pub const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Lines of the log in a bundle: 8 MiB of text, a twentieth of that packed.
 pub const BUNDLE_LOG_LINES: usize = 40_000;
+/// Bytes of those lines: a bundle has each line three times, and is made in memory.
+pub const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
 /// Whole crash reports in it.
 pub const BUNDLE_CRASHES: usize = 50;
 /// Bytes of a bundle.

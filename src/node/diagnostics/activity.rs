@@ -75,7 +75,8 @@ impl Node {
         }
     }
 
-    async fn look_at_all(self, range: Range) -> Arc<Activity> {
+    /// As [`Self::activity`], but of now, and it waits for every machine that answers.
+    pub(super) async fn look_at_all(self, range: Range) -> Arc<Activity> {
         let (begun, me, span) = (time::mono(), self.who().node, range.span());
         let mut asked: BTreeMap<NodeId, Partitions> =
             self.live().into_iter().map(|node| (node, Partitions::default())).collect();

@@ -18,24 +18,29 @@ use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
 use crate::base::limits::{
-    BUNDLE_BYTES_MAX, BUNDLE_CRASHES, BUNDLE_LOG_LINES, BUNDLE_PART_BUDGET, BUNDLE_SPAN, BUNDLES_KEPT,
-    SMALL_BUNDLE_BYTES_MAX,
+    BUNDLE_BYTES_MAX, BUNDLE_CRASHES, BUNDLE_LOG_BYTES, BUNDLE_LOG_LINES, BUNDLE_PART_BUDGET, BUNDLE_SPAN,
+    BUNDLES_KEPT, SMALL_BUNDLE_BYTES_MAX,
 };
-use crate::base::{checksum, release, time};
+use crate::base::{release, time};
 use crate::node::access::Caller;
+use crate::node::diagnostics::bundle::documents::Documents;
 use crate::node::diagnostics::bundle::fields::Fields;
+use crate::node::diagnostics::bundle::manifest::{ALL, DISK, HERE, Origin};
 use crate::node::diagnostics::bundle::names::Names;
 use crate::node::diagnostics::bundle::secrets::Secrets;
 use crate::node::diagnostics::crashes::view::CrashQuery;
 use crate::node::diagnostics::logs::merged::{LineView, LogQuery};
-use crate::node::diagnostics::series::Range;
+use crate::node::diagnostics::series::{Range, Sample};
 use crate::node::diagnostics::timeline::Filter;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::control::{Command, State};
 
 pub mod age;
+mod documents;
 mod fields;
+mod findings;
+mod manifest;
 mod names;
 mod report;
 mod secrets;
@@ -58,6 +63,8 @@ pub struct FileView {
     pub path: String,
     pub bytes: usize,
     pub sha256: String,
+    /// Who was asked for it, or which files it is made of.
+    pub source: &'static str,
     /// How long it took to get it.
     pub took_ms: u64,
     /// Why it is not there, or not whole.
@@ -121,6 +128,7 @@ impl Bundles {
 /// Something that is asked for.
 struct Part {
     name: &'static str,
+    source: &'static str,
     said: Result<Value, String>,
     took_ms: u64,
 }
@@ -131,11 +139,11 @@ fn value(document: impl Serialize) -> Result<Value, String> {
     serde_json::to_value(document).map_err(|error| error.to_string())
 }
 
-async fn part(name: &'static str, asked: Asked<'_>) -> Part {
+async fn part(name: &'static str, source: &'static str, asked: Asked<'_>) -> Part {
     let begun = time::mono();
     let said = tokio::time::timeout(BUNDLE_PART_BUDGET, asked).await;
     let said = said.unwrap_or_else(|_late| Err(format!("no answer within {} s", BUNDLE_PART_BUDGET.as_secs())));
-    Part { name, said, took_ms: time::millis(begun.elapsed()) }
+    Part { name, source, said, took_ms: time::millis(begun.elapsed()) }
 }
 
 impl Node {
@@ -187,20 +195,24 @@ impl Node {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let lines = if wish.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if wish.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
-        let parts: [(&'static str, Asked<'_>); 11] = [
-            ("alarms", async { value(self.alarms_of_all().await) }.boxed()),
-            ("status", async { value(self.status()) }.boxed()),
-            ("members", async { value(json!({ "members": self.members() })) }.boxed()),
-            ("machines", self.machines_inside().boxed()),
-            ("timeline", async move { value(self.timeline(&Filter { since_ms, ..Filter::default() }).await) }.boxed()),
-            ("crashes", self.crash_reports(crashes).boxed()),
-            ("ring", async { value(self.ring()) }.boxed()),
-            ("copies", async { value(self.convergence()) }.boxed()),
-            ("update", async { value(self.update_view()) }.boxed()),
-            ("figures", self.figures_of_all().boxed()),
-            ("log", self.last_lines(lines).boxed()),
+        let parts: [(&'static str, &'static str, Asked<'_>); 11] = [
+            ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
+            ("status", HERE, async { value(self.status()) }.boxed()),
+            ("members", HERE, async { value(json!({ "members": self.members() })) }.boxed()),
+            ("machines", ALL, self.machines_inside().boxed()),
+            (
+                "timeline",
+                ALL,
+                async move { value(self.timeline(&Filter { since_ms, ..Filter::default() }).await) }.boxed(),
+            ),
+            ("crashes", ALL, self.crash_reports(crashes).boxed()),
+            ("ring", HERE, async { value(self.ring()) }.boxed()),
+            ("copies", HERE, async { value(self.convergence()) }.boxed()),
+            ("update", HERE, async { value(self.update_view()) }.boxed()),
+            ("figures", ALL, self.figures_of_all().boxed()),
+            ("log", ALL, self.last_lines(lines).boxed()),
         ];
-        future::join_all(parts.into_iter().map(|(name, asked)| part(name, asked))).await
+        future::join_all(parts.into_iter().map(|(name, source, asked)| part(name, source, asked))).await
     }
 
     /// How each machine is inside; of one that is gone, its last minutes.
@@ -217,43 +229,57 @@ impl Node {
         let found = self.crashes_of(&CrashQuery::default()).await;
         let whole = found.crashes.iter().take(max).map(|view| self.crash(view.crash.id.as_str()));
         let whole: Vec<_> = future::join_all(whole).await.into_iter().filter_map(Result::ok).collect();
-        Ok(json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged }))
+        let more = found.crashes.len() > max;
+        Ok(json!({ "crashes": whole, "unheard": found.unheard, "damaged": found.damaged, "more": more }))
     }
 
     /// Requests, errors, latency and disk of each machine over the last days.
     async fn figures_of_all(&self) -> Result<Value, String> {
-        let activity = self.activity(Range::Week).await;
+        let ranges = [Range::Fine, Range::Day, Range::Week].map(|range| self.clone().look_at_all(range));
+        let ranges = future::join_all(ranges).await;
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
-        let names = self.node_names();
-        let machines = activity.machines.iter().map(|(node, machine)| {
-            let samples = machine.samples.iter().filter(|sample| sample.at_ms >= since_ms && sample.span_ms > 0);
-            let points = samples.map(|sample| {
-                let errors: u64 = sample.operations.iter().map(|operation| u64::from(operation.failed)).sum();
-                let requests: u64 = sample.operations.iter().map(|operation| u64::from(operation.count)).sum();
-                json!({ "at": time::rfc3339(sample.at_ms), "requests": requests, "errors": errors,
-                    "seconds": sample.span_ms / 1000, "disk_free": sample.disk_free })
-            });
-            json!({ "name": names.get(node), "points": points.collect::<Vec<_>>() })
+        let machines = self.node_names().into_iter().map(|(node, name)| {
+            // A coarser range fills in only the time before the finer one.
+            let mut samples: Vec<&Sample> = Vec::new();
+            for machine in ranges.iter().filter_map(|range| range.machines.get(&node)) {
+                let wanted = since_ms..samples.last().map_or(u64::MAX, |oldest| oldest.at_ms);
+                samples.extend(
+                    machine.samples.iter().rev().filter(|sample| wanted.contains(&sample.at_ms) && sample.span_ms > 0),
+                );
+            }
+            json!({ "name": name, "points": samples.into_iter().rev().map(point).collect::<Vec<_>>() })
         });
         Ok(json!({ "machines": machines.collect::<Vec<_>>() }))
     }
 
     async fn last_lines(&self, max: usize) -> Result<Value, String> {
-        let (mut pages, mut count, mut before, begun) = (Vec::new(), 0, None, time::mono());
-        let mut silent = Vec::new();
+        let (mut pages, mut count, mut bytes, mut before, begun) = (Vec::new(), 0, 0, None, time::mono());
+        let (mut silent, mut more) = (BTreeMap::new(), true);
         // What there is in time is better than nothing.
-        while count < max && begun.elapsed() < BUNDLE_PART_BUDGET / 2 {
+        while more && count < max && bytes < BUNDLE_LOG_BYTES && begun.elapsed() < BUNDLE_PART_BUDGET / 2 {
             let query = LogQuery { before, lines_max: 1000, ..LogQuery::default() };
             let page = self.log_page(&query).await.map_err(|error| error.to_string())?;
-            silent = page.silent;
+            silent.extend(page.silent.into_iter().map(|machine| (machine.node, machine)));
+            more = page.next.is_some();
             let Some(first) = page.lines.first() else { break };
             before = Some(first.record.key());
             count += page.lines.len();
+            let texts = page.lines.iter().flat_map(|line| line.record.fields.values().chain([&line.record.message]));
+            bytes += texts.map(String::len).sum::<usize>();
             pages.push(page.lines);
         }
         let lines: Vec<LineView> = pages.into_iter().rev().flatten().collect();
-        value(json!({ "lines": lines, "silent": silent }))
+        Ok(json!({ "lines": lines, "silent": Vec::from_iter(silent.into_values()), "more": more }))
     }
+}
+
+fn point(sample: &Sample) -> Value {
+    let errors: u64 = sample.operations.iter().map(|operation| u64::from(operation.failed)).sum();
+    let requests: u64 = sample.operations.iter().map(|operation| u64::from(operation.count)).sum();
+    let p99_us = sample.operations.iter().filter_map(|operation| operation.p99_us).max();
+    json!({ "at": time::rfc3339(sample.at_ms), "requests": requests, "errors": errors, "seconds": sample.span_ms / 1000,
+        "requests_per_s": sample.per_second(requests), "failed_per_s": sample.per_second(errors), "p99_us": p99_us,
+        "disk_free": sample.disk_free })
 }
 
 /// Packs what the files of one machine tell, where no node runs that could be asked.
@@ -264,7 +290,7 @@ pub(super) fn pack_files(
     me: &str,
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {
-    let parts = documents.into_iter().map(|(name, said)| Part { name, said, took_ms: 0 }).collect();
+    let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
     pack(parts, Names::Shown, &Secrets::of(data, &State::default()), wish, me, vendor)
 }
 
@@ -279,36 +305,29 @@ fn pack(
 ) -> Result<Bundle, String> {
     let (fields, now_ms) = (Fields::declared(), time::wall_ms());
     let mut documents = BTreeMap::new();
-    let mut about: BTreeMap<String, (u64, Option<String>)> = BTreeMap::new();
-    for Part { name, said, took_ms } in parts {
-        let path = format!("data/{name}.json");
-        match said {
-            Ok(mut document) => {
-                fields.clean(&mut document, &mut names);
-                documents.insert(name, document);
-                about.insert(path, (took_ms, None));
-            }
-            Err(why) => drop(about.insert(path, (took_ms, Some(why)))),
+    let mut origins = BTreeMap::new();
+    for Part { name, source, said, took_ms } in parts {
+        let failed = said.as_ref().err().map(|why| names.show(why));
+        origins.insert(name, Origin { source, took_ms, failed });
+        if let Ok(mut document) = said {
+            fields.clean(&mut document, &mut names);
+            documents.insert(name, document);
         }
     }
     let me = names.show(me);
     let max = if wish.small { SMALL_BUNDLE_BYTES_MAX } else { BUNDLE_BYTES_MAX };
     loop {
-        let files = files_of(&documents, &about, &me, now_ms)?;
-        if let Some((path, what)) = files.iter().find_map(|(path, bytes)| Some((path, secrets.find(bytes)?))) {
+        let files = manifest::files(&documents, &origins, &me, now_ms)?;
+        if let Some((path, what)) = files.iter().find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?))) {
             return Err(format!("{path} would contain {what}, so no bundle was made; tell your vendor"));
         }
-        let listed = list(&files, &about);
+        let listed: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
         let manifest =
             json!({ "format": 1, "made": time::rfc3339(now_ms), "by": me, "release": release::own(), "files": listed });
         let manifest = serde_json::to_vec_pretty(&manifest).map_err(|error| error.to_string())?;
-        let zip = zipped(files.iter().map(|(path, bytes)| (path.as_str(), &bytes[..])), &manifest)?;
-        // Of everything that can be long, older lines say the least.
-        let lines = documents.get_mut("log").and_then(|log| log.get_mut("lines")).and_then(Value::as_array_mut);
-        if let (true, Some(lines)) = (zip.len() > max, lines.filter(|lines| lines.len() > 100)) {
-            lines.drain(..lines.len() / 2);
-            about.entry("data/log.json".to_owned()).or_default().1 =
-                Some("older lines were left out for size".to_owned());
+        let there = files.iter().filter(|(_, bytes)| !bytes.is_empty());
+        let zip = zipped(there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])), &manifest)?;
+        if zip.len() > max && halve_log(&mut documents).is_some() {
             continue;
         }
         let id = format!("{}-{now_ms}", me.replace(' ', "-"));
@@ -322,35 +341,13 @@ fn pack(
     }
 }
 
-fn files_of(
-    documents: &BTreeMap<&'static str, Value>,
-    about: &BTreeMap<String, (u64, Option<String>)>,
-    me: &str,
-    now_ms: u64,
-) -> Result<BTreeMap<String, Bytes>, String> {
-    let mut files = BTreeMap::new();
-    let page = report::render(documents, about, me, now_ms).map_err(|error| error.to_string())?;
-    files.insert("report.html".to_owned(), Bytes::from(page));
-    for (name, document) in documents {
-        let bytes = serde_json::to_vec_pretty(document).map_err(|error| error.to_string())?;
-        files.insert(format!("data/{name}.json"), bytes.into());
-    }
-    for (name, text) in report::plain_logs(documents) {
-        files.insert(format!("logs/{name}.log"), text.into());
-    }
-    Ok(files)
-}
-
-fn list(files: &BTreeMap<String, Bytes>, about: &BTreeMap<String, (u64, Option<String>)>) -> Vec<FileView> {
-    let hex = |bytes: &[u8]| checksum::sha256(&[bytes]).iter().map(|byte| format!("{byte:02x}")).collect();
-    let there = files.iter().map(|(path, bytes)| {
-        let (took_ms, missing) = about.get(path).cloned().unwrap_or_default();
-        FileView { path: path.clone(), bytes: bytes.len(), sha256: hex(bytes), took_ms, missing }
-    });
-    let not_there = about.iter().filter(|(path, _)| !files.contains_key(*path)).map(|(path, (took_ms, missing))| {
-        FileView { path: path.clone(), bytes: 0, sha256: String::new(), took_ms: *took_ms, missing: missing.clone() }
-    });
-    there.chain(not_there).collect()
+/// Of everything that can be long, older lines say the least. None where few are left.
+fn halve_log(documents: &mut Documents) -> Option<()> {
+    let log = documents.get_mut("log")?.as_object_mut()?;
+    let lines = log.get_mut("lines")?.as_array_mut().filter(|lines| lines.len() > 100)?;
+    lines.drain(..lines.len() / 2);
+    log.insert("more".to_owned(), true.into());
+    Some(())
 }
 
 fn zipped<'f>(files: impl Iterator<Item = (&'f str, &'f [u8])>, manifest: &'f [u8]) -> Result<Vec<u8>, String> {

@@ -8,34 +8,25 @@ use askama::Template;
 use serde_json::Value;
 
 use crate::base::time;
+use crate::node::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::node::diagnostics::bundle::findings::Findings;
 
 /// Units of a chart.
 const WIDTH: f64 = 600.0;
 /// See [`WIDTH`].
 const HEIGHT: f64 = 60.0;
-/// Of each kind, in the first section.
-const NOTICED_MAX: usize = 5;
 
 #[derive(Template)]
 #[template(path = "bundle/report.html")]
 struct Report<'d> {
     me: &'d str,
     made: String,
-    problems: Vec<Problem>,
-    noticed: Vec<String>,
+    findings: Findings,
     tables: Vec<Table>,
     charts: Vec<Chart>,
     crashes: Vec<Crash>,
     lines: Vec<Line>,
     missing: Vec<String>,
-}
-
-/// An alarm, with those that follow from it.
-struct Problem {
-    cause: String,
-    since: String,
-    to_do: String,
-    follow: Vec<String>,
 }
 
 struct Table {
@@ -47,6 +38,7 @@ struct Table {
 
 struct Chart {
     title: String,
+    span: String,
     path: String,
     top: String,
 }
@@ -61,35 +53,9 @@ struct Line {
     text: String,
 }
 
-type Documents = BTreeMap<&'static str, Value>;
-
-/// The text of something in a document; empty where it is not there.
-fn text(value: &Value, at: &str) -> String {
-    match value.pointer(at) {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Array(items)) => items.iter().map(|item| text(item, "")).collect::<Vec<_>>().join(", "),
-        Some(other) => other.to_string(),
-    }
-}
-
-fn list<'d>(documents: &'d Documents, document: &str, at: &str) -> &'d [Value] {
-    documents
-        .get(document)
-        .and_then(|document| document.pointer(at))
-        .and_then(Value::as_array)
-        .map_or(&[], Vec::as_slice)
-}
-
-/// Draws it.
-pub fn render(
-    documents: &Documents,
-    about: &BTreeMap<String, (u64, Option<String>)>,
-    me: &str,
-    now_ms: u64,
-) -> Result<String, askama::Error> {
-    let failed = about.iter().filter_map(|(path, (_, why))| Some(format!("{path}: {}", why.as_ref()?)));
-    let missing = failed.chain(gaps(documents)).collect();
+/// Draws it; `missing` is what the collectors left out.
+pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms: u64) -> Result<String, askama::Error> {
+    missing.extend(gaps(documents));
     let mut tables = vec![
         table(
             "checks",
@@ -114,6 +80,7 @@ pub fn render(
                 ("Release", "/release"),
             ],
         ),
+        links(documents),
         table(
             "timeline",
             "What changed in the last three days",
@@ -142,29 +109,9 @@ pub fn render(
     // What came last is what somebody asks about.
     tables.iter_mut().filter(|table| table.id == "timeline").for_each(|table| table.rows.reverse());
     tables.retain(|table| !table.rows.is_empty());
-    let (made, problems) = (time::rfc3339(now_ms), problems(documents));
+    let (made, findings) = (time::rfc3339(now_ms), Findings::of(documents));
     let (charts, crashes, lines) = (charts(documents), crashes(documents), lines(documents));
-    Report { me, made, problems, noticed: noticed(documents), tables, charts, crashes, lines, missing }.render()
-}
-
-/// What no alarm tells any more, or never would, and may be the answer all the same: machines that send devices away, failures
-/// after which all went on, alarms that are over.
-fn noticed(documents: &Documents) -> Vec<String> {
-    let is_away = |member: &&Value| text(member, "/state") == "up" && text(member, "/serving") != "yes";
-    let away = list(documents, "members", "/members").iter().filter(is_away).map(|member| {
-        format!(
-            "{} does not serve devices: {} {}",
-            text(member, "/name"),
-            text(member, "/serving"),
-            text(member, "/drain/reason")
-        )
-    });
-    let failed = list(documents, "crashes", "/crashes").iter().take(NOTICED_MAX);
-    let failed = failed
-        .map(|crash| format!("{}: {} failed: {}", text(crash, "/at"), text(crash, "/name"), text(crash, "/reason")));
-    let over = list(documents, "timeline", "/entries").iter().rev();
-    let over = over.filter(|entry| text(entry, "/kind") == "alarm_cleared").take(NOTICED_MAX);
-    away.chain(failed).chain(over.map(|entry| format!("{}: {}", text(entry, "/at"), text(entry, "/text")))).collect()
+    Report { me, made, findings, tables, charts, crashes, lines, missing }.render()
 }
 
 /// What machines did not tell.
@@ -181,20 +128,18 @@ fn gaps(documents: &Documents) -> Vec<String> {
     log.chain(crashes).collect()
 }
 
-fn problems(documents: &Documents) -> Vec<Problem> {
-    let alarms: Vec<&Value> =
-        list(documents, "alarms", "/alarms").iter().filter_map(|told| told.get("alarm")).collect();
-    let follows = |alarm: &Value, root: &Value| {
-        !text(alarm, "/follows_from").is_empty() && text(alarm, "/follows_from") == text(root, "/code")
-    };
-    let is_root = |alarm: &&&Value| !alarms.iter().any(|root| follows(alarm, root));
-    let problem = |root: &&Value| Problem {
-        cause: text(root, "/cause"),
-        since: text(root, "/since"),
-        to_do: text(root, "/to_do"),
-        follow: alarms.iter().filter(|alarm| follows(alarm, root)).map(|alarm| text(alarm, "/cause")).collect(),
-    };
-    alarms.iter().filter(is_root).map(problem).collect()
+/// One row for each machine's view of each other one.
+fn links(documents: &Documents) -> Table {
+    let rows = list(documents, "machines", "/machines").iter().flat_map(|machine| {
+        items(machine, "/peers").iter().map(move |peer| {
+            let [name, state, trip, late, pings, breaks, detail] =
+                ["/name", "/state", "/round_trip_ms", "/pings_late", "/pings", "/breaks", "/detail"]
+                    .map(|at| text(peer, at));
+            vec![text(machine, "/name"), name, state, trip, format!("{late} of {pings}"), breaks, detail]
+        })
+    });
+    let head = vec!["From", "To", "State", "Round trip, ms", "Late pings", "Breaks in a minute", "Last try to connect"];
+    Table { id: "links", title: "What each machine sees of the others".to_owned(), head, rows: rows.collect() }
 }
 
 fn table(
@@ -218,16 +163,24 @@ fn inside(machine: &Value) -> Table {
         ("Does not answer", "/why"),
         ("Last heard", "/heard"),
         ("Runs for, seconds", "/process/uptime_s"),
-        ("Memory, bytes", "/process/memory"),
+        ("Processor limit, %", "/process/cpu_limit_percent"),
         ("Open files", "/process/open_files"),
-        ("Free disk, bytes", "/disk/free"),
-        ("Disk, bytes", "/disk/total"),
     ] {
         let value = text(machine, at);
         if !value.is_empty() {
             rows.push(vec![what.to_owned(), value, String::new()]);
         }
     }
+    let sizes = [
+        ("Memory", "/process/memory"),
+        ("Memory limit", "/process/memory_limit"),
+        ("Free disk", "/disk/free"),
+        ("Disk", "/disk/total"),
+    ];
+    let sizes = sizes.into_iter().map(|(what, at)| (what.to_owned(), mib(machine, at)));
+    let parts =
+        items(machine, "/disk/parts").iter().map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
+    rows.extend(sizes.chain(parts).filter_map(|(what, size)| Some(vec![what, size?, String::new()])));
     let config = machine.pointer("/config").and_then(Value::as_array).into_iter().flatten();
     for entry in config.filter(|entry| text(entry, "/source") != "default") {
         rows.push(vec![text(entry, "/key"), text(entry, "/value"), text(entry, "/source")]);
@@ -236,20 +189,34 @@ fn inside(machine: &Value) -> Table {
     for line in last {
         rows.push(vec!["Last lines".to_owned(), text(line, "/message"), text(line, "/at")]);
     }
-    Table { id: "machine", title: format!("Inside {name}"), head: vec!["What", "Value", "From"], rows }
+    Table { id: "", title: format!("Inside {name}"), head: vec!["What", "Value", "From"], rows }
 }
+
+/// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of both.
+const CHARTS: [(&str, &str, &str, f64); 5] = [
+    ("requests a second", "/requests_per_s", "", 1.0),
+    ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
+    ("p99 latency, ms", "/p99_us", "/put_p99_us", 1000.0),
+    ("free disk, MiB", "/disk_free", "/disk_free_bytes", 1_048_576.0),
+    ("memory, MiB", "", "/memory_bytes", 1_048_576.0),
+];
 
 fn charts(documents: &Documents) -> Vec<Chart> {
     let mut charts = Vec::new();
-    for machine in list(documents, "figures", "/machines") {
-        let points = machine.get("points").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-        for (what, at) in [("requests a second", "/requests"), ("errors a second", "/errors")] {
-            let points: Vec<Point> = points.iter().filter_map(|point| Point::of(point, at)).collect();
+    for (what, field, last_field, unit) in CHARTS {
+        let there = list(documents, "figures", "/machines").iter().map(|machine| (machine, "/points", field));
+        let gone = list(documents, "machines", "/machines").iter().map(|machine| (machine, "/figures", last_field));
+        for (machine, points, field) in there.chain(gone) {
+            let points: Vec<Point> =
+                items(machine, points).iter().filter_map(|point| Point::of(point, field)).collect();
             let top = points.iter().map(|point| point.value).fold(0.0, f64::max);
             if let (Some(first), Some(last), true) = (points.first(), points.last(), top > 0.0) {
-                let (from, to) = (time::rfc3339(first.at_ms), time::rfc3339(last.at_ms));
-                let title = format!("{}: {what}, {from} to {to}", text(machine, "/name"));
-                charts.push(Chart { title, path: path(&points, top), top: format!("{top:.1}") });
+                charts.push(Chart {
+                    title: format!("{}: {what}", text(machine, "/name")),
+                    span: format!("{} to {}", time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
+                    path: path(&points, top),
+                    top: format!("{:.1}", top / unit),
+                });
             }
         }
     }
@@ -265,9 +232,9 @@ struct Point {
 
 impl Point {
     fn of(point: &Value, at: &str) -> Option<Self> {
-        let seconds = point.get("seconds")?.as_u64()?.max(1);
-        let value = point.pointer(at)?.as_f64()? / seconds as f64;
-        Some(Self { at_ms: time::parse_rfc3339(&text(point, "/at"))?, span_ms: seconds * 1000, value })
+        // A black box has a look every ten seconds, and does not say so.
+        let span_ms = number(point, "/seconds").unwrap_or(10).max(1).saturating_mul(1000);
+        Some(Self { at_ms: time::parse_rfc3339(&text(point, "/at"))?, span_ms, value: point.pointer(at)?.as_f64()? })
     }
 }
 
@@ -281,8 +248,8 @@ fn path(points: &[Point], top: f64) -> String {
         let goes_on = before_ms.is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
         let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
         let (command, y) = (if goes_on { 'L' } else { 'M' }, HEIGHT * (1.0 - point.value / top));
-        // Writing to a String cannot fail.
-        let _infallible = write!(path, "{command}{x:.1} {y:.1}");
+        // Writing to a String cannot fail. `h0` draws a point that stands alone.
+        let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
         before_ms = Some(point.at_ms);
     }
     path
@@ -291,7 +258,7 @@ fn path(points: &[Point], top: f64) -> String {
 fn crashes(documents: &Documents) -> Vec<Crash> {
     let crash = |report: &Value| Crash {
         title: format!("{} on {}: {}", text(report, "/at"), text(report, "/name"), text(report, "/reason")),
-        lines: ["/backtrace", "/kernel", "/events", "/log"]
+        lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
             .into_iter()
             .filter_map(|at| report.pointer(at).and_then(Value::as_array))
             .flatten()
@@ -325,28 +292,4 @@ pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
         log.push('\n');
     }
     logs
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use serde_json::json;
-
-    use super::render;
-
-    #[test]
-    fn what_raised_no_alarm_is_in_the_first_section_too() {
-        let member = json!({ "name": "n2", "state": "up", "serving": "draining", "drain": { "reason": "a new disk" } });
-        let documents = BTreeMap::from([
-            ("members", json!({ "members": [member] })),
-            ("crashes", json!({ "crashes": [{ "at": "today", "name": "n3", "reason": "SIGSEGV" }] })),
-            ("timeline", json!({ "entries": [{ "kind": "alarm_cleared", "text": "Over after 1 s" }] })),
-        ]);
-        let page = render(&documents, &BTreeMap::new(), "n1", 0).unwrap();
-        let first = page.split("id=\"machines\"").next().unwrap();
-        for part in ["n2 does not serve devices: draining a new disk", "n3 failed: SIGSEGV", "Over after 1 s"] {
-            assert!(first.contains(part), "no {part} in {first}");
-        }
-    }
 }

@@ -34,14 +34,17 @@ impl Rescue {
         let lines_max = if wish.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let log = self.log_page(LogQuery { lines_max, ..LogQuery::default() }).await;
         // A disk that does not answer is what the rest may explain.
-        let log = log.map(|page| json!({ "lines": page.lines })).map_err(|error| error.to_string());
+        let log = log
+            .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
+            .map_err(|error| error.to_string());
+        let more = found.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
             ("alarms", Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] }))),
             (
                 "rescue",
                 Ok(json!({ "state": seen.state, "ends": seen.ends, "release": seen.release, "checks": seen.checks })),
             ),
-            ("crashes", Ok(json!({ "crashes": crashes, "damaged": found.damaged }))),
+            ("crashes", Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more }))),
             ("log", log),
         ];
         let (data, name, vendor) = (self.0.place.data.clone(), self.0.name.clone(), self.0.vendor_key);

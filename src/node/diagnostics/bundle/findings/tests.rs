@@ -1,0 +1,72 @@
+//! Findings, from documents that are written by hand.
+
+use serde_json::{Value, json};
+
+use super::Findings;
+
+fn of_alarms(alarms: &[Value]) -> Findings {
+    let told: Vec<Value> = alarms.iter().map(|alarm| json!({ "alarm": alarm })).collect();
+    Findings::of(&[("alarms", json!({ "alarms": told }))].into())
+}
+
+/// Three machines, of whose links these have late pings.
+fn of_links(bad: &[(u64, u64)], late_percent: u64) -> Findings {
+    let machine = |from: u64| {
+        let late = |to| if bad.contains(&(from, to)) || bad.contains(&(to, from)) { 20 } else { 4 };
+        let peer = |to| json!({ "node": to, "name": format!("n{to}"), "pings": 120, "pings_late": late(to) });
+        let peers: Vec<Value> = (1..=3).filter(|to| *to != from).map(peer).collect();
+        json!({ "node": from, "name": format!("n{from}"), "peers": peers, "process": { "late_percent": late_percent } })
+    };
+    Findings::of(&[("machines", json!({ "machines": [machine(1), machine(2), machine(3)] }))].into())
+}
+
+#[test]
+fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
+    let found = of_alarms(&[
+        json!({ "code": "member_vanished", "node": 2, "cause": "2 vanished" }),
+        json!({ "code": "member_vanished", "node": 3, "cause": "3 vanished" }),
+        json!({ "code": "member_down", "node": 2, "cause": "2 down", "follows_from": "member_vanished" }),
+        json!({ "code": "member_down", "node": 3, "cause": "3 down", "follows_from": "member_vanished" }),
+        json!({ "code": "no_quorum", "cause": "no quorum", "follows_from": "member_down" }),
+    ]);
+    assert_eq!(found.now[0].follow, ["2 down", "no quorum"]);
+    assert_eq!(found.now[1].follow, ["3 down"]);
+}
+
+#[test]
+fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() {
+    let full = |node, free| json!({ "code": "disk_full", "node": node, "cause": format!("Node {node} (n{node}): {free} MiB") });
+    let found = of_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
+    assert_eq!((found.now.len(), found.now[0].cause.as_str()), (1, "n1, n2, n3: 9 MiB"));
+    assert_eq!(found.now[0].evidence, ["n3: 7 MiB"]);
+}
+
+#[test]
+fn a_machine_is_blamed_only_where_all_bad_links_end_at_it() {
+    let cause = |bad: &[_], late| of_links(bad, late).now.remove(0).cause;
+    assert!(of_links(&[], 0).now.is_empty());
+    assert!(cause(&[(1, 3), (2, 3)], 0).starts_with("The network connection of n3"));
+    assert!(cause(&[(1, 3), (2, 3)], 60).starts_with("n3 answers late"));
+    assert!(cause(&[(1, 3)], 0).starts_with("Packets between n1 and n3"));
+    assert!(cause(&[(1, 3), (2, 3), (1, 2)], 0).contains("no machine in common"));
+}
+
+#[test]
+fn what_raises_no_alarm_is_found_too() {
+    let member = json!({ "name": "n2", "state": "up", "serving": "draining", "drain": { "reason": "a new disk" } });
+    let crash = json!({ "at": "today", "name": "n3", "kind": "signal", "reason": "SIGSEGV" });
+    let mut entries = vec![json!({ "kind": "alarm_cleared", "code": "files_gone", "text": "it lost its files" })];
+    entries.extend(vec![json!({ "kind": "alarm_cleared", "code": "member_down", "text": "down" }); 20]);
+    let found = Findings::of(
+        &[
+            ("members", json!({ "members": [member] })),
+            ("crashes", json!({ "crashes": [crash, crash] })),
+            ("timeline", json!({ "entries": entries })),
+        ]
+        .into(),
+    );
+    for part in ["somebody drained it: a new disk", "n3 ended, 2 times: SIGSEGV", "a signal leaves no stack"] {
+        assert!(found.to_string().contains(part), "no {part} in {found}");
+    }
+    assert_eq!(found.over, [": down", ": it lost its files"]);
+}
