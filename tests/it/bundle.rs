@@ -3,13 +3,14 @@
 use std::io::{Cursor, Read};
 
 use hyper::Method;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
 use crate::support::{Node, call, eventually, ringfort_in};
 use crate::tls_files::write_pair;
 
-async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)>) {
+pub async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)>) {
     let made = node.owner().tell(Method::POST, "/v1/debug/bundle", &wish).await.map_err(|f| f.message).unwrap();
     let path = format!("/v1/debug/bundles/{}", made["id"].as_str().unwrap());
     let bytes = call(&node.owner(), "GET", &path, &[], "").await.body;
@@ -184,4 +185,21 @@ async fn a_command_makes_a_bundle_that_another_one_opens() {
     std::fs::write(dir.path().join("half.zip"), bytes).unwrap();
     let refused = ringfort_in(dir.path(), &["bundle", "open", "half.zip"]);
     assert!(refused.code == 65 && refused.err.contains("no whole bundle"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_crash_report_does_not_carry_the_code_for_the_first_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let code =
+        eventually("the code", async || Some(node.log().split_once(" code=\"")?.1.split_once('"')?.0.to_owned())).await;
+    let worker = Pid::from_raw(node.status().await["worker_pid"].as_i64().unwrap() as i32).unwrap();
+    kill_process(worker, Signal::KILL).unwrap();
+    eventually("its report", async || {
+        node.owner().ask(Method::GET, "/v1/crashes").await.ok()?["crashes"].get(0).cloned()
+    })
+    .await;
+    let (_, files) = unpacked(&node, json!({})).await;
+    let crashes = String::from_utf8_lossy(&files.iter().find(|(path, _)| path == "data/crashes.json").unwrap().1);
+    assert!(crashes.contains("enter the code") && !crashes.contains(&code), "{code} in {crashes}");
 }

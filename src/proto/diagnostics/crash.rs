@@ -354,6 +354,7 @@ impl Report {
                 *row = line(std::mem::take(row), CRASH_LINE_BYTES);
             }
         };
+        self.log.iter_mut().for_each(hide_code);
         rows("the log", &mut self.log, CRASH_LOG_LINES, true);
         rows("the events", &mut self.events, CRASH_EVENTS, true);
         rows("the members", &mut self.members, CRASH_ROWS, false);
@@ -409,6 +410,14 @@ impl Short {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+/// The lines of a report are those of standard error, which shows the code that makes the first user. Reports are read by
+/// support, and leave the site. Done when one is read too: older releases stored the code.
+fn hide_code(line: &mut String) {
+    if let Some((before, rest)) = line.split_once(" code=\"") {
+        *line = format!("{before} code=(not written){}", rest.split_once('"').map_or("", |(_code, behind)| behind));
     }
 }
 
