@@ -80,6 +80,12 @@ impl Machines {
         self.filter(number, &["-A", "INPUT", "-s", &format!("{}.0/24", self.subnet), "-j", "DROP"]);
     }
 
+    /// This share of the packets that come to it is lost.
+    pub fn lose(&self, number: usize, share: f64) {
+        let some = ["-m", "statistic", "--mode", "random", "--probability", &share.to_string()];
+        self.filter(number, &[&["-A", "INPUT", "-i", "eth0"][..], &some, &["-j", "DROP"]].concat());
+    }
+
     pub fn heal(&self) {
         (1..=self.count).for_each(|number| self.filter(number, &["-F", "INPUT"]));
     }

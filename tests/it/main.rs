@@ -57,6 +57,7 @@ mod million;
 mod openapi;
 mod reach;
 mod refused;
+mod report;
 mod rescue;
 mod routes;
 mod secrets;

@@ -64,6 +64,8 @@ struct Broken {
     why: Option<Trouble>,
     /// Some lanes stand all the same.
     some_pass: bool,
+    /// All lanes were accepted and stayed silent, and since then no try was answered in another way.
+    was_mute: bool,
 }
 
 impl Reach {
@@ -107,8 +109,19 @@ impl Reach {
             self.broken().remove(&view.node);
             return if up == view.lanes.len() { Link::Good } else { Link::Unknown };
         }
-        let why = view.lanes.iter().filter(|lane| lane.state == LaneState::Down).find_map(|lane| lane.why.clone());
-        self.broken().insert(view.node, Broken { why, some_pass: up > 0 });
+        let mut why = view.lanes.iter().filter(|lane| lane.state == LaneState::Down).find_map(|lane| lane.why.clone());
+        let all_say = |kinds: &[Kind]| {
+            view.lanes.iter().all(|lane| lane.why.as_ref().is_some_and(|why| kinds.contains(&why.kind)))
+        };
+        let mut broken = self.broken();
+        let before = broken.get(&view.node).is_some_and(|before| before.was_mute);
+        let was_mute = all_say(&[Kind::Mute]) || before && all_say(&[Kind::Mute, Kind::NoAnswer]);
+        // These very tries fill the queue of a frozen process. Its kernel then drops further ones, as if the machine were off.
+        if let Some(why) = why.as_mut().filter(|why| was_mute && why.kind == Kind::NoAnswer) {
+            why.kind = Kind::Mute;
+            why.text += "; before, it took connections and said nothing, so its queue of them is likely full";
+        }
+        broken.insert(view.node, Broken { why, some_pass: up > 0, was_mute });
         Link::Broken
     }
 
@@ -119,7 +132,7 @@ impl Reach {
 
     /// Why a node is not reached, as a sentence that begins with a blank; empty where nothing is known.
     pub(in crate::node) fn why(&self, node: NodeId) -> String {
-        let Some(Broken { why, some_pass }) = self.broken().get(&node).cloned() else { return String::new() };
+        let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else { return String::new() };
         if let Some(Trouble { text, .. }) = why.as_ref().filter(|why| why.kind == Kind::Here) {
             return format!(
                 " It is this machine that gives no further connections: its local ports are used up by some program, or it has lost its \

@@ -266,7 +266,7 @@ impl Node {
         if late_percent >= LATE_PERCENT {
             return None;
         }
-        Some(format!("In the last minute, 1 of 100 syncs took {} ms or more.", p99_ms / 2))
+        Some(format!("The disk is slow: in the last minute, 1 of 100 syncs took {} ms or more.", p99_ms / 2))
     }
 
     fn findings_of_the_store(&self) -> Vec<Finding> {

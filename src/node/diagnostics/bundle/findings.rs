@@ -6,6 +6,7 @@ use std::fmt;
 
 use serde_json::Value;
 
+use crate::base::flight::cut;
 use crate::node::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::proto::diagnostics::alarm::code::CODES;
 
@@ -17,6 +18,8 @@ mod tests;
 const PAST_MAX: usize = 8;
 /// Frames of a stack that are shown: enough to see who called.
 const FRAMES_MAX: usize = 3;
+/// Bytes of each: the rest are the types of generics.
+const FRAME_BYTES_MAX: usize = 100;
 /// A limit below half a processor slows requests before the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
@@ -236,11 +239,13 @@ fn of_crashes(documents: &Documents) -> Vec<Finding> {
 
 fn of_crash(crash: &Value, times: u64) -> Finding {
     let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
-    let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "ended" };
+    let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
     let often = if times > 1 { format!(", {times} times") } else { String::new() };
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
-    let frames = frames.filter(|frame| frame.contains("ringfort::") && !frame.contains("::panic_hook::"));
-    let frames: Vec<&str> = frames.take(FRAMES_MAX).collect();
+    // Above the bug stands what reports it.
+    let frames =
+        frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));
+    let frames: Vec<String> = frames.take(FRAMES_MAX).map(|frame| cut(frame.to_owned(), FRAME_BYTES_MAX)).collect();
     let mut evidence = Vec::from_iter((!frames.is_empty()).then(|| format!("Stack: {}", frames.join(" < "))));
     evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
     evidence.extend(memory(crash, "/memory/resident", "/memory/machine_free"));
@@ -292,15 +297,25 @@ fn of_losses(documents: &Documents) -> Vec<Finding> {
         evidence: order_of(documents, entry).into_iter().collect(),
         ..Finding::default()
     });
-    data.chain(machines).collect()
+    // Damage that a machine mends from its own second copy is in no timeline.
+    let is_damage =
+        |line: &&Value| text(line, "/target") == "ringfort::node::open" && text(line, "/message").contains("damaged");
+    let mended = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
+        cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
+        since: text(line, "/at"),
+        to_do: "Check that disk.".to_owned(),
+        ..Finding::default()
+    });
+    data.chain(mended).chain(machines).collect()
 }
 
-/// The last of each kind and machine, without those that only count the machines that are down.
+/// The last of each kind and machine, without those that only repeat that a machine was gone.
 fn over(documents: &Documents) -> Vec<String> {
-    let mut seen = BTreeSet::new();
+    let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
+    let vanished = entries(documents, "alarm_cleared").map(key).filter(|(code, _)| code == "member_vanished");
+    let mut seen: BTreeSet<_> = vanished.map(|(_, node)| ("member_down".to_owned(), node)).collect();
     let over = entries(documents, "alarm_cleared").filter(|entry| {
-        let code = text(entry, "/code");
-        !["quorum_at_risk", "voter_lost"].contains(&code.as_str()) && seen.insert((code, number(entry, "/node")))
+        !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str()) && seen.insert(key(entry))
     });
     over.take(PAST_MAX).map(dated).collect()
 }

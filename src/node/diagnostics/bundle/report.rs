@@ -187,7 +187,7 @@ fn inside(machine: &Value) -> Table {
     }
     let last = machine.pointer("/log").and_then(Value::as_array).into_iter().flatten();
     for line in last {
-        rows.push(vec!["Last lines".to_owned(), text(line, "/message"), text(line, "/at")]);
+        rows.push(vec!["Last lines".to_owned(), line_of(line), String::new()]);
     }
     Table { id: "", title: format!("Inside {name}"), head: vec!["What", "Value", "From"], rows }
 }

@@ -89,7 +89,7 @@ fn meaning(connect: Connect, name: &str) -> Option<Finding> {
         ),
         Connect::Mute => (
             format!("Ringfort on {name} is frozen: its processes exist and do not run."),
-            "Its machine accepts connections to the port, so the network works. Its supervisor, which ends a deadlock within \
+            "Its machine accepted connections to the port after it fell silent. Its supervisor, which ends a deadlock within \
              seconds, did not act.",
             "What holds them: SIGSTOP, a paused container, a debugger, or heavy swapping.",
             "",

@@ -61,11 +61,17 @@ fn what_raises_no_alarm_is_found_too() {
         &[
             ("members", json!({ "members": [member] })),
             ("crashes", json!({ "crashes": [crash, crash] })),
+            ("log", json!({ "lines": [{ "name": "n1", "target": "ringfort::node::open", "message": "a copy was damaged" }] })),
             ("timeline", json!({ "entries": entries })),
         ]
         .into(),
     );
-    for part in ["somebody drained it: a new disk", "n3 ended, 2 times: SIGSEGV", "a signal leaves no stack"] {
+    for part in [
+        "n1 found damage",
+        "somebody drained it: a new disk",
+        "n3 went down, 2 times: SIGSEGV",
+        "a signal leaves no stack",
+    ] {
         assert!(found.to_string().contains(part), "no {part} in {found}");
     }
     assert_eq!(found.over, [": down", ": it lost its files"]);
