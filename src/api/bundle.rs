@@ -39,13 +39,14 @@ pub async fn make(
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 
-/// `POST /v1/debug/bundles/{id}/send`: to the vendor.
+/// `POST /v1/debug/bundles/{id}/send?part=`: to the vendor.
 pub async fn send(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.send_bundle(&caller, &path::segment(uri.path(), 3)?).await?;
+    let part = Query::parse(&uri, &["part"])?.number("part")?;
+    node.send_bundle(&caller, &path::segment(uri.path(), 3)?, part).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -58,14 +59,21 @@ pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> 
 /// `GET /v1/debug/bundles`.
 pub async fn list(State(node): State<Node>) -> Json<Value> {
     let bundles: Vec<_> = node.bundles().iter().map(|bundle| bundle.view.clone()).collect();
-    std::future::ready(Json(json!({ "bundles": bundles }))).await
+    Json(json!({ "bundles": bundles, "history": node.bundle_history().await }))
 }
 
 /// `GET /v1/debug/bundles/{id}?file=`: the bundle, or one of its files as text.
-pub async fn fetch(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+pub async fn fetch(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let id = path::segment(uri.path(), 3)?;
     let bundle = node.bundle(&id)?;
-    std::future::ready(answer(&bundle, &uri)).await
+    if Query::parse(&uri, &["file"])?.bytes("file").is_none() {
+        node.note_download(&caller, &id).await;
+    }
+    answer(&bundle, &uri)
 }
 
 /// A bundle, or one of its files as text.

@@ -1,5 +1,6 @@
 //! `ringfort bundle`: all that is known of the cluster in one file for the vendor's support, and what support does with it.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::fs::OpenOptions;
 use std::io::{Cursor, Read, Write};
@@ -29,10 +30,23 @@ pub enum BundleCommand {
     Preview {
         /// Print this file
         file: Option<String>,
+        #[command(flatten)]
+        choice: Choice,
     },
     /// Make one and send it to your vendor, as `support_url` or `mail_server` say
-    Send(CreateArguments),
-    /// Check a bundle that came from a site, and unpack its report
+    Send {
+        #[command(flatten)]
+        choice: Choice,
+        /// Mail only this part again, where it did not arrive
+        #[arg(long, value_name = "NUMBER", requires = "id")]
+        part: Option<usize>,
+        /// Keep a copy in this new file
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+    /// List which bundle went when to whom
+    History,
+    /// Check a bundle that came from a site, unpack it and open its report
     Open {
         /// The bundle, or all its parts
         #[arg(value_name = "FILE", required = true)]
@@ -64,11 +78,21 @@ pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
 }
 
 /// `ringfort bundle create`.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Debug)]
 pub struct CreateArguments {
     /// The new file [default: by machine and time]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
+    #[command(flatten)]
+    choice: Choice,
+}
+
+/// Which bundle.
+#[derive(Args, Debug)]
+pub struct Choice {
+    /// Take this one, which `preview` has shown, and make no new one
+    #[arg(long, conflicts_with_all = ["small", "hide_names"])]
+    id: Option<String>,
     /// Small enough for a mail
     #[arg(long)]
     small: bool,
@@ -77,49 +101,69 @@ pub struct CreateArguments {
     hide_names: bool,
 }
 
-/// Runs `ringfort bundle create` and `preview`.
+/// Runs the commands of `ringfort bundle` that ask a machine.
 ///
 /// # Errors
 /// Of the machine, the way to it, or the file.
 pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> Done {
     match command {
         BundleCommand::Create(arguments) => create(client, arguments, as_json).await,
-        BundleCommand::Send(arguments) => {
-            let made = make(client, arguments).await?;
-            client
-                .ask(Method::POST, &format!("/v1/debug/bundles/{}/send", escape(cell(&made, "/id").as_bytes())))
-                .await?;
-            output::line(format_args!("bundle {} is on its way", cell(&made, "/id")));
-            Ok(())
-        }
-        BundleCommand::Preview { file } => preview(client, file.as_deref(), as_json).await,
+        BundleCommand::Send { choice, part, output } => send(client, choice, *part, output.as_deref()).await,
+        BundleCommand::Preview { file, choice } => preview(client, choice, file.as_deref(), as_json).await,
+        BundleCommand::History => history(client, as_json).await,
         // It asks nobody.
         BundleCommand::Open { .. } => Ok(()),
     }
 }
 
-async fn make(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
-    let wish = json!({ "small": arguments.small, "hide_names": arguments.hide_names });
-    client.tell(Method::POST, "/v1/debug/bundle", &wish).await
+/// The bundle that is meant; a new one where none is named.
+async fn chosen(client: &Client, choice: &Choice) -> Result<Value, Failure> {
+    let Some(id) = &choice.id else {
+        output::note("asking all machines ...");
+        let wish = json!({ "small": choice.small, "hide_names": choice.hide_names });
+        return client.tell(Method::POST, "/v1/debug/bundle", &wish).await;
+    };
+    let kept = client.ask(Method::GET, "/v1/debug/bundles").await?;
+    let mut kept = kept.get("bundles").and_then(Value::as_array).into_iter().flatten();
+    let missing = || Failure::new(Exit::NoInput, format!("this machine does not keep bundle {id}; make a new one"));
+    kept.find(|bundle| cell(bundle, "/id") == *id).cloned().ok_or_else(missing)
+}
+
+async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Option<&Path>) -> Done {
+    let made = chosen(client, choice).await?;
+    let id = cell(&made, "/id");
+    if let Some(copy) = copy {
+        download(client, &id, copy).await?;
+    }
+    keep_names(&made, copy.unwrap_or(Path::new(&format!("ringfort-{id}.zip"))))?;
+    let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
+    client.ask(Method::POST, &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes()))).await?;
+    output::line(format_args!("bundle {id} is on its way"));
+    Ok(())
+}
+
+async fn history(client: &Client, as_json: bool) -> Done {
+    let listed = client.ask(Method::GET, "/v1/debug/bundles").await?;
+    if as_json {
+        output::json(&json!({ "history": listed.get("history") }));
+    } else {
+        output::table(&rows(
+            &listed,
+            "/history",
+            &[("WHEN", "/at"), ("WHO", "/by"), ("FROM", "/from"), ("WHAT", "/what")],
+        ));
+    }
+    Ok(())
 }
 
 async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
-    output::note("asking all machines ...");
-    let made = make(client, arguments).await?;
+    let made = chosen(client, &arguments.choice).await?;
     let id = cell(&made, "/id");
-    let bytes =
-        client.send(Method::GET, &format!("/v1/debug/bundles/{}", escape(id.as_bytes())), &[], full("")).await?;
-    let bytes = bytes.bytes().await?;
     let path = arguments.output.clone().unwrap_or_else(|| {
         PathBuf::from(format!("ringfort-{id}.{}", if cell(&made, "/encrypted") == "yes" { "zip.age" } else { "zip" }))
     });
-    write_new(&path, &bytes)?;
-    if arguments.hide_names {
-        let names = path.with_extension("names.json");
-        let table = made.get("names").map(ToString::to_string).unwrap_or_default();
-        write_new(&names, table.as_bytes())?;
-        output::note(format_args!("{} says what the pseudonyms stand for: keep it here", names.display()));
-    }
+    download(client, &id, &path).await?;
+    keep_names(&made, &path)?;
     if as_json {
         output::json(&json!({ "file": path, "bundle": made }));
         return Ok(());
@@ -129,13 +173,31 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
     Ok(())
 }
 
+async fn download(client: &Client, id: &str, to: &Path) -> Done {
+    let answer =
+        client.send(Method::GET, &format!("/v1/debug/bundles/{}", escape(id.as_bytes())), &[], full("")).await?;
+    write_new(to, &answer.bytes().await?)
+}
+
+/// Writes what the pseudonyms stand for, where there are any: without it nobody understands the vendor's answer.
+fn keep_names(made: &Value, beside: &Path) -> Done {
+    let Some(table) = made.get("names").filter(|table| **table != json!({})) else { return Ok(()) };
+    let (names, table) = (beside.with_extension("names.json"), table.to_string());
+    if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
+        write_new(&names, table.as_bytes())?;
+    }
+    output::note(format_args!("{} says what the pseudonyms stand for: keep it here", names.display()));
+    Ok(())
+}
+
 fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     file.and_then(|mut file| file.write_all(bytes)).map_err(|error| Failure::io(path.display(), &error))
 }
 
-async fn preview(client: &Client, file: Option<&str>, as_json: bool) -> Done {
-    let made = make(client, &CreateArguments::default()).await?;
+async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: bool) -> Done {
+    let made = chosen(client, choice).await?;
+    output::note(format_args!("with `--id {}`, preview, create and send take this same bundle", cell(&made, "/id")));
     if let Some(file) = file {
         let path =
             format!("/v1/debug/bundles/{}?file={}", escape(cell(&made, "/id").as_bytes()), escape(file.as_bytes()));
@@ -171,9 +233,7 @@ fn decrypted(bytes: &[u8], key: &Path) -> Result<Vec<u8>, String> {
 /// # Errors
 /// What is wrong with the file.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
-    let mut paths = paths.to_vec();
-    // Parts are numbered.
-    paths.sort_unstable();
+    let paths = in_order(paths).map_err(|why| Failure::new(Exit::BadData, format!("{why}; nothing was unpacked")))?;
     let Some(path) = paths.first() else { return Ok(()) };
     let bad =
         |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}; nothing was unpacked", path.display()));
@@ -195,8 +255,9 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         entry.read_to_end(&mut bytes).map_err(|error| bad(format!("{name}: {error}")))?;
         Ok::<_, Failure>(bytes)
     };
-    let manifest: Value = serde_json::from_slice(&read("manifest.json")?).map_err(|error| bad(error.to_string()))?;
-    let mut files = Vec::new();
+    let listing = read("manifest.json")?;
+    let manifest: Value = serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
+    let mut files = vec![("manifest.json".to_owned(), listing)];
     for listed in manifest.pointer("/files").and_then(Value::as_array).into_iter().flatten() {
         let (name, wanted) = (cell(listed, "/path"), cell(listed, "/sha256"));
         if wanted.is_empty() {
@@ -216,6 +277,45 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         let made = file.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&file, bytes));
         made.map_err(|error| Failure::io(file.display(), &error))?;
     }
-    output::line(to.join("report.html").display());
+    show(&to.join("report.html"));
     Ok(())
+}
+
+/// Prints where the report is, and opens it for a person at a desktop.
+fn show(report: &Path) {
+    output::line(report.display());
+    if output::is_terminal() && ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
+        let mut browser = Command::new("xdg-open");
+        let _the_path_is_printed =
+            browser.arg(report).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+    }
+}
+
+/// The parts by their numbers, each once; files without a number by their names.
+fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+    let numbered: Option<Vec<_>> = paths.iter().map(|path| Some((part_of(path)?, path))).collect();
+    let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
+        let mut paths = paths.to_vec();
+        paths.sort_unstable();
+        return Ok(paths);
+    };
+    if let Some((_, other)) = numbered.iter().find(|((name, of, _), _)| (name, of) != (bundle, count)) {
+        return Err(format!("{} is not one of the {count} parts of {bundle}", other.display()));
+    }
+    let parts: BTreeMap<u16, &PathBuf> = numbered.iter().map(|((.., number), path)| (*number, *path)).collect();
+    let missing: Vec<String> =
+        (1..=*count).filter(|number| !parts.contains_key(number)).map(|number| number.to_string()).collect();
+    let Some(first) = missing.first() else { return Ok(parts.into_values().cloned().collect()) };
+    let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
+    Err(format!(
+        "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
+        missing.join(", ")
+    ))
+}
+
+/// Bundle, count of parts and number, of `BUNDLE.zip.part002of003`. Mail programs add a `(1)` before or behind the ending.
+fn part_of(path: &Path) -> Option<(&str, u16, u16)> {
+    let (name, ending) = path.file_name()?.to_str()?.rsplit_once(".part")?;
+    let (number, count) = ending.split_once("of")?;
+    Some((name.rsplit_once(".zip")?.0, count.get(..3)?.parse().ok()?, number.parse().ok()?))
 }

@@ -11,6 +11,7 @@ use crate::console::page::{Answer, Page, Section, Visit};
 use crate::console::{form, page, show};
 use crate::http::problem::Problem;
 use crate::node::Node;
+use crate::node::diagnostics::bundle::history::Step;
 use crate::node::diagnostics::bundle::{Bundle, BundleWish};
 use crate::node::error::NodeError;
 use crate::proto::access::scope::Need;
@@ -26,6 +27,7 @@ pub const SEND: &str = "/support/send";
 struct Support {
     page: Page,
     bundles: Vec<Arc<Bundle>>,
+    history: Vec<Step>,
     may_send: bool,
     /// Why the last mail waits.
     mail: String,
@@ -33,18 +35,19 @@ struct Support {
     wrong: String,
 }
 
-fn draw(node: &Node, visit: &Visit) -> Support {
+async fn draw(node: &Node, visit: &Visit) -> Support {
+    let history = node.bundle_history().await;
     let page = Page::new(node, visit, Section::Activity, "Support");
     let refused = node.mail_state().flatten();
     let mail = refused.map_or_else(String::new, |why| format!("A mail waits, as the relay does not take it: {why}"));
     let may_send = node.reaches_support() && visit.caller.may(Need::Operate);
-    Support { page, bundles: node.bundles(), may_send, mail, done: "", wrong: String::new() }
+    Support { page, bundles: node.bundles(), history, may_send, mail, done: "", wrong: String::new() }
 }
 
 /// `GET /support`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("sent", "The file is on its way to your vendor.")])?;
-    std::future::ready(page::render(&Support { done, ..draw(&node, &visit) })).await
+    page::render(&Support { done, ..draw(&node, &visit).await })
 }
 
 /// `POST /support`: makes one.
@@ -53,23 +56,23 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let is_ticked = |name: &str| !form.text(name).is_empty();
     let wish = BundleWish { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
-    answer(&node, &visit, node.make_bundle(&visit.caller, wish).await.map(|_made| PATH))
+    answer(&node, &visit, node.make_bundle(&visit.caller, wish).await.map(|_made| PATH)).await
 }
 
 /// `POST /support/send`.
 pub async fn send(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let sent = node.send_bundle(&visit.caller, form.text("id")).await;
-    answer(&node, &visit, sent.map(|()| "/support?done=sent"))
+    let sent = node.send_bundle(&visit.caller, form.text("id"), None).await;
+    answer(&node, &visit, sent.map(|()| "/support?done=sent")).await
 }
 
-fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {
+async fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {
     match done {
         Ok(url) => Ok(page::see_other(url)),
         Err(error) => {
             let wrong = show::sentence(&error.to_string());
-            page::render_refused(&Problem::from(error), &Support { wrong, ..draw(node, visit) })
+            page::render_refused(&Problem::from(error), &Support { wrong, ..draw(node, visit).await })
         }
     }
 }

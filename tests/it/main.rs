@@ -77,4 +77,5 @@ mod told;
 mod transfer;
 mod update;
 mod values;
+mod ways_out;
 mod wire;

@@ -43,7 +43,8 @@ pub fn describe(method: &str, path: &str) -> Option<Described> {
                 (404, "It is not kept any more", Content::Problem),
                 (422, "It may not be sent from here, or did not arrive", Content::Problem),
             ];
-            Described { responses, ..Described::default() }
+            let number = json!({ "type": "integer", "minimum": 1, "maximum": 999 });
+            Described { parameters: vec![query("part", "Mail only this part again", number, 1)], body: None, responses }
         }
         ("POST", "/v1/mail/test") => {
             let responses = vec![

@@ -152,11 +152,15 @@ pub const BUNDLES_KEPT: usize = 2;
 
 /// Mails about alarms in an hour: who reads them has seen enough.
 pub const MAIL_ALARMS_PER_HOUR: u32 = 6;
-/// How long a relay that does not take mail is left alone.
-pub const MAIL_RETRY: Duration = Duration::from_secs(60);
+/// How long a mail that the relay did not take is left alone the first time: a relay restarts within that.
+pub const MAIL_RETRY_FIRST: Duration = Duration::from_secs(10);
+/// The wait doubles up to this: megabytes are not offered every minute for days, and greylisting is over by then.
+pub const MAIL_RETRY_MAX: Duration = Duration::from_secs(600);
 /// How long a mail waits for its relay.
 pub const MAIL_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Bytes of a file in one mail: with base64 around it, below the 10 MB that most relays take.
 pub const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
+/// The same at least, whatever a relay says: the largest bundle has fewer than 1,000 parts.
+pub const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
 /// Alarms younger than that are mailed by who begins to write for all: the machine before it may not have come to it.
 pub const MAIL_HANDOVER: Duration = Duration::from_secs(120);

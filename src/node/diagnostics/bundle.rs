@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::future::BoxFuture;
@@ -25,6 +24,7 @@ use crate::base::{release, time};
 use crate::node::access::Caller;
 use crate::node::diagnostics::bundle::documents::Documents;
 use crate::node::diagnostics::bundle::fields::Fields;
+use crate::node::diagnostics::bundle::findings::Findings;
 use crate::node::diagnostics::bundle::manifest::{ALL, DISK, HERE, Origin};
 use crate::node::diagnostics::bundle::names::Names;
 use crate::node::diagnostics::bundle::secrets::Secrets;
@@ -34,19 +34,17 @@ use crate::node::diagnostics::series::{Range, Sample};
 use crate::node::diagnostics::timeline::Filter;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
-use crate::proto::control::{Command, State};
+use crate::proto::control::State;
 
 pub mod age;
 mod documents;
 mod fields;
 mod findings;
+pub mod history;
 mod manifest;
 mod names;
 mod report;
 mod secrets;
-
-/// For the audit.
-const NOTE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -91,6 +89,10 @@ pub struct Bundle {
     pub bytes: Bytes,
     /// The same, for who looks into it here.
     zip: Bytes,
+    /// The first section of its report as text, with the same pseudonyms.
+    pub(super) findings: String,
+    /// Bytes of a part when it was mailed last.
+    pub(super) part_bytes: Mutex<Option<usize>>,
 }
 
 impl Bundle {
@@ -115,6 +117,8 @@ impl Bundle {
 pub struct Bundles {
     kept: Mutex<VecDeque<Arc<Bundle>>>,
     making: tokio::sync::Mutex<()>,
+    /// Held while the file of [`history`] is rewritten.
+    noting: Mutex<()>,
 }
 
 impl Bundles {
@@ -172,7 +176,8 @@ impl Node {
         let parts = self.bundle_parts(wish).await;
         let state = self.state();
         let names = if wish.hide_names { Names::hidden(&state) } else { Names::Shown };
-        let secrets = Secrets::of(&self.0.data_dir, &state);
+        let password = self.mail_options().ok().and_then(|mail| mail.password().ok().flatten());
+        let secrets = Secrets::of(&self.0.data_dir, &state, password.as_deref());
         let me = self.who().name.clone();
         let vendor = self.0.support.key;
         let packing = move || pack(parts, names, &secrets, wish, &me, vendor).map_err(NodeError::Unsuitable);
@@ -181,14 +186,6 @@ impl Node {
         let what = format!("takes diagnostics bundle {}, {} KiB", bundle.view.id, bundle.view.bytes >> 10);
         self.note_bundle(caller, what).await;
         Ok(bundle)
-    }
-
-    /// Tells the audit where it can be told: the cluster may have no majority, which is what the bundle is to explain.
-    pub(super) async fn note_bundle(&self, caller: &Caller, what: String) {
-        let noted = tokio::time::timeout(NOTE_PATIENCE, self.order_in_words(caller, what.clone(), Command::Note)).await;
-        if !matches!(noted, Ok(Ok(_))) {
-            tracing::warn!(by = %caller.name, what, "the audit could not be told");
-        }
     }
 
     async fn bundle_parts(&self, wish: BundleWish) -> Vec<Part> {
@@ -291,7 +288,7 @@ pub(super) fn pack_files(
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {
     let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
-    pack(parts, Names::Shown, &Secrets::of(data, &State::default()), wish, me, vendor)
+    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), wish, me, vendor)
 }
 
 /// Everything into one file.
@@ -337,7 +334,8 @@ fn pack(
         let (encrypted, bytes) = (sealed.is_some(), sealed.map_or_else(|| zip.clone(), Bytes::from));
         let (made, names) = (time::rfc3339(now_ms), names.table());
         let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names };
-        return Ok(Bundle { view, bytes, zip });
+        let findings = Findings::of(&documents).to_string();
+        return Ok(Bundle { view, bytes, zip, findings, part_bytes: Mutex::default() });
     }
 }
 

@@ -3,33 +3,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use lettre::address::Envelope;
-use lettre::message::header::ContentType;
-use lettre::message::{Attachment, Mailbox, MultiPart, SinglePart};
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
-use lettre::{Message, SmtpTransport, Transport};
+use lettre::Message;
+use lettre::message::header::{ContentTransferEncoding, ContentType};
+use lettre::message::{Attachment, Body, Mailbox, MultiPart, SinglePart};
 use parking_lot::Mutex;
 
-use crate::base::limits::{MAIL_ALARMS_PER_HOUR, MAIL_HANDOVER, MAIL_KEPT, MAIL_PART_BYTES, MAIL_RETRY};
+use crate::base::limits::{
+    MAIL_HANDOVER, MAIL_KEPT, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX,
+};
 use crate::base::{rng, time};
-use crate::net::resolve;
 use crate::node::access::Caller;
 use crate::node::diagnostics::bundle::Bundle;
+use crate::node::diagnostics::mail::ledger::Ledger;
+use crate::node::diagnostics::mail::relay::{COMMAND_PATIENCE, Relay};
 use crate::node::error::NodeError;
-use crate::node::update::download;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::alarm::{Alarm, Key};
+use crate::proto::diagnostics::crash::Short;
 use crate::store::data_dir;
 
+mod ledger;
+mod relay;
+
 const TICK: Duration = Duration::from_secs(10);
-/// For one mail: a relay may look for viruses in it before it answers.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Between two looks for new crash reports: each reads all of them.
+const CRASHES_EVERY: Duration = Duration::from_secs(60);
+/// For each answer when the relay is asked for its size limit: a person waits.
+const SIZE_PATIENCE: Duration = Duration::from_secs(5);
+/// Bytes of a mail that are kept for its headers, also those that relays add.
+const HEADER_BYTES: usize = 16 * 1024;
 const DIRECTORY: &str = "bundles/mail";
 
 /// What the configuration says of mail.
@@ -51,7 +58,7 @@ pub struct MailOptions {
 /// The mail of a node.
 pub struct Mail {
     options: Option<MailOptions>,
-    /// Why the relay did not take the last one.
+    /// Why the relay did not take the oldest mail that waits.
     refused: Mutex<Option<String>>,
     /// Mails that were queued since the start.
     queued: AtomicU32,
@@ -67,21 +74,16 @@ impl Mail {
 
 impl MailOptions {
     fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, String> {
-        let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|error| format!("`{text}`: {error}"));
-        // Also where its text comes from somebody else: a line end would begin another header.
-        let subject: String = subject.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+        let mailbox = |text: &str| match text.contains(char::is_control) {
+            true => Err(format!("{text:?} has a control character")),
+            false => text.parse::<Mailbox>().map_err(|error| format!("`{text}`: {error}")),
+        };
         let id = format!("<{:032x}@ringfort>", rng::u128().map_err(|error| error.to_string())?);
-        let mut message = Message::builder().from(mailbox(&self.from)?).subject(subject).message_id(Some(id));
+        let mut message = Message::builder().from(mailbox(&self.from)?).subject(one_line(subject)).message_id(Some(id));
         for to in &self.to {
             message = message.to(mailbox(to)?);
         }
         message.multipart(parts).map(|message| message.formatted()).map_err(|error| error.to_string())
-    }
-
-    fn envelope(&self, to: &str) -> Result<Envelope, String> {
-        let address =
-            |text: &str| text.parse::<Mailbox>().map(|mailbox| mailbox.email).map_err(|error| error.to_string());
-        Envelope::new(Some(address(&self.from)?), vec![address(to)?]).map_err(|error| error.to_string())
     }
 
     /// Host, port, and whether it speaks TLS from the first byte.
@@ -94,61 +96,13 @@ impl MailOptions {
             None => Some((rest.to_owned(), usual, is_wrapped)),
         }
     }
-
-    fn transport(&self, host: &str, address: IpAddr, port: u16, is_wrapped: bool) -> Result<SmtpTransport, String> {
-        let pem = download::authorities(self.authorities.as_deref())?;
-        let roots = Certificate::from_pem(&pem).map_err(|error| error.to_string())?;
-        let tls = TlsParameters::builder(host.to_owned())
-            .certificate_store(CertificateStore::None)
-            .add_root_certificate(roots);
-        let tls = tls.build_rustls().map_err(|error| error.to_string())?;
-        let tls = match (is_wrapped, address.is_loopback() && self.user.is_empty()) {
-            (true, _) => Tls::Wrapper(tls),
-            // Nobody listens on the way.
-            (false, true) => Tls::Opportunistic(tls),
-            (false, false) => Tls::Required(tls),
-        };
-        let mut relay =
-            SmtpTransport::builder_dangerous(address.to_string()).port(port).tls(tls).timeout(Some(PATIENCE));
-        if let Some(file) = &self.password_file {
-            let text = fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-            let password = text.lines().next().unwrap_or_default().to_owned();
-            relay = relay.credentials(Credentials::new(self.user.clone(), password));
-        }
-        Ok(relay.build())
-    }
-
-    /// Gives a mail for one person to the relay.
-    async fn send(&self, to: &str, mail: Vec<u8>) -> Result<(), String> {
-        let (host, port, is_wrapped) = self.place().ok_or("`mail_server` is no address")?;
-        let addresses = resolve::resolve(&host, port).await.map_err(|error| error.to_string())?;
-        let (envelope, options) = (self.envelope(to)?, self.clone());
-        let sending = move || {
-            let mut last = Err("the relay has no address".to_owned());
-            for address in addresses {
-                let relay = match options.transport(&host, address.ip(), port, is_wrapped) {
-                    Ok(relay) => relay,
-                    Err(why) => return Ok::<_, NodeError>(Err(why)),
-                };
-                last = match relay.send_raw(&envelope, &mail) {
-                    Ok(_taken) => return Ok(Ok(())),
-                    Err(error) => Err(in_full(&error)),
-                };
-                // Only where nobody listened may the next address have better luck: a mail must not arrive twice.
-                if !last.as_ref().is_err_and(|why| why.contains("onnection refused") || why.contains("unreachable")) {
-                    break;
-                }
-            }
-            Ok(last)
-        };
-        worker::block("sending a mail", sending).await.map_err(|error| error.to_string())?
-    }
 }
 
-/// With all causes.
-fn in_full(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+/// A mail that the relay did not take.
+struct Wait {
+    until: Instant,
+    pause: Duration,
+    why: String,
 }
 
 fn plain(text: String) -> SinglePart {
@@ -156,7 +110,7 @@ fn plain(text: String) -> SinglePart {
 }
 
 impl Node {
-    /// Whether mail is configured here, and why the relay did not take the last one.
+    /// Whether mail is configured here, and why a mail waits.
     #[must_use]
     pub fn mail_state(&self) -> Option<Option<String>> {
         self.0.mail.options.as_ref().map(|_options| self.0.mail.refused.lock().clone())
@@ -172,13 +126,14 @@ impl Node {
         let mail = options.message("Ringfort: a test", MultiPart::mixed().singlepart(plain(text)));
         let mail = mail.map_err(NodeError::Unsuitable)?;
         for to in &options.to {
-            let sent = options.send(to, mail.clone()).await;
+            let (person, mail) = (to.clone(), mail.clone());
+            let sent = Relay::with(options, COMMAND_PATIENCE, move |relay| relay.send(&person, &mail)).await.flatten();
             sent.map_err(|why| NodeError::Unsuitable(format!("the mail to {to} was not taken: {why}")))?;
         }
         Ok(())
     }
 
-    fn mail_options(&self) -> Result<&MailOptions, NodeError> {
+    pub(super) fn mail_options(&self) -> Result<&MailOptions, NodeError> {
         let missing = || {
             NodeError::Unsuitable(
                 "neither `support_url` nor `mail_server` says here how to reach anybody; nothing was sent".to_owned(),
@@ -187,18 +142,30 @@ impl Node {
         self.0.mail.options.as_ref().ok_or_else(missing)
     }
 
-    /// Mails a bundle: what is wrong as text, and the file in as many mails as it needs.
+    /// Mails a bundle: its findings as text, and the file in as many mails as it needs; or `only` the part with that number.
     ///
     /// # Errors
-    /// Where mail is not configured, or the disk does not take it.
-    pub async fn mail_bundle(&self, caller: &Caller, id: &str) -> Result<(), NodeError> {
+    /// Where mail is not configured, there is no such part, or the disk does not take it.
+    pub async fn mail_bundle(&self, caller: &Caller, id: &str, only: Option<usize>) -> Result<(), NodeError> {
         let (options, bundle) = (self.mail_options()?.clone(), self.bundle(id)?);
-        let text = findings(&self.alarms());
-        let mails = mails_of(&options, &bundle, &text).map_err(NodeError::Unsuitable)?;
-        for mail in mails {
-            self.queue_mail(&options, mail).await?;
+        let limit = Relay::with(&options, SIZE_PATIENCE, Relay::size_limit).await.ok().flatten();
+        let part_bytes = {
+            // A part that is sent again has to fit between those that arrived.
+            let mut last = bundle.part_bytes.lock();
+            let bytes = only.and(*last).unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
+            *last.insert(bytes)
+        };
+        let count = bundle.bytes.len().div_ceil(part_bytes);
+        if only.is_some_and(|number| !(1..=count).contains(&number)) {
+            return Err(NodeError::Unsuitable(format!("its parts have the numbers 1 to {count}; nothing was sent")));
         }
-        self.note_bundle(caller, format!("mails diagnostics bundle {id} to {}", options.to.join(", "))).await;
+        for number in only.map_or(1..=count, |number| number..=number) {
+            let (from, bundle) = (options.clone(), Arc::clone(&bundle));
+            let writing = move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
+            self.queue_mail(&options, worker::block("writing a mail", writing).await?).await?;
+        }
+        let part = only.map(|number| format!(", part {number} of {count},")).unwrap_or_default();
+        self.note_bundle(caller, format!("mails diagnostics bundle {id}{part} to {}", options.to.join(", "))).await;
         Ok(())
     }
 
@@ -225,11 +192,24 @@ impl Node {
     /// Mails what is wrong, and sends what waits, until the node stops.
     pub async fn keep_mail(self) {
         let Some(options) = self.0.mail.options.clone() else { return self.drained().await };
-        let (mut told, mut hour, mut waits) = (BTreeSet::new(), (0, 0), BTreeMap::new());
+        let (mut told, mut waits, mut crashes_due) = (BTreeSet::new(), BTreeMap::new(), time::mono());
+        let directory = self.0.data_dir.join(DIRECTORY);
+        let mut ledger =
+            worker::block("looking for mail", move || Ok(Ledger::read(&directory))).await.unwrap_or_default();
         let mut week = week_of(time::wall_ms());
         while !self.is_draining() {
-            if let Err(error) = self.mail_alarms(&options, &mut told, &mut hour).await {
+            let before = ledger.clone();
+            if let Err(error) = self.mail_alarms(&options, &mut told, &mut ledger).await {
                 tracing::warn!(%error, "an alarm could not be mailed");
+            }
+            if time::mono() >= crashes_due {
+                crashes_due = time::mono() + CRASHES_EVERY;
+                if let Err(error) = self.mail_crashes(&options, &mut ledger).await {
+                    tracing::warn!(%error, "a crash could not be mailed");
+                }
+            }
+            if ledger != before {
+                self.keep_ledger(ledger.clone()).await;
             }
             let last_week = std::mem::replace(&mut week, week_of(time::wall_ms()));
             if last_week < week
@@ -251,12 +231,12 @@ impl Node {
         self.reached().first() == Some(&self.who().node)
     }
 
-    /// One mail for all that is new. `hour` counts the mails of an hour.
+    /// One mail for all that is new.
     async fn mail_alarms(
         &self,
         options: &MailOptions,
         told: &mut BTreeSet<Key>,
-        hour: &mut (u64, u32),
+        ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
         let alarms = self.alarms();
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
@@ -267,21 +247,62 @@ impl Node {
             return Ok(());
         }
         let new: Vec<Alarm> = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key())).collect();
-        let now = time::wall_ms() / 3_600_000;
-        if hour.0 != now {
-            *hour = (now, 0);
-        }
-        let Some(first) = new.first().filter(|_| hour.1 < MAIL_ALARMS_PER_HOUR) else { return Ok(()) };
-        let is_last = hour.1 + 1 == MAIL_ALARMS_PER_HOUR;
-        let last = if is_last { "\nThe next mail comes in an hour. `ringfort status` has all alarms.\n" } else { "" };
+        let Some(first) = new.first() else { return Ok(()) };
         let about =
             first.node.and_then(|node| self.node_names().remove(&node)).unwrap_or_else(|| "the cluster".to_owned());
         let subject = format!("Ringfort: {about} {}", first.code.says());
-        let mail = options.message(&subject, MultiPart::mixed().singlepart(plain(findings(&new) + last)));
-        self.queue_mail(options, mail.map_err(NodeError::Unsuitable)?).await?;
-        hour.1 += 1;
-        told.extend(new.iter().map(Alarm::key));
+        if self.mail_within_limit(options, ledger, &subject, findings(&new)).await? {
+            told.extend(new.iter().map(Alarm::key));
+        }
         Ok(())
+    }
+
+    /// One mail for each cause of this machine's own crashes. A machine that does not come back to write it is an alarm.
+    async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
+        let since_ms = time::wall_ms().saturating_sub(time::millis(MAIL_KEPT));
+        let mut crashes = self.crashes_here().await?.reports;
+        crashes.retain(|crash| crash.node == self.who().node && time::parse_rfc3339(&crash.at) >= Some(since_ms));
+        ledger.crashes.retain(|mailed| crashes.iter().any(|crash| crash.fingerprint == *mailed));
+        for Short { id, name, at, reason, fingerprint, .. } in crashes {
+            let subject = format!("Ringfort: {name} has a new crash report");
+            let text = format!(
+                "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
+                id.as_str()
+            );
+            if !ledger.crashes.contains(&fingerprint) && self.mail_within_limit(options, ledger, &subject, text).await?
+            {
+                ledger.crashes.insert(fingerprint);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this hour had room for it.
+    async fn mail_within_limit(
+        &self,
+        options: &MailOptions,
+        ledger: &mut Ledger,
+        subject: &str,
+        text: String,
+    ) -> Result<bool, NodeError> {
+        let last = match ledger.left(time::wall_ms()) {
+            0 => return Ok(false),
+            1 => "\nThis is the last mail of this hour. `ringfort status` has all alarms.\n",
+            _ => "",
+        };
+        let mail = options.message(subject, MultiPart::mixed().singlepart(plain(text + last)));
+        self.queue_mail(options, mail.map_err(NodeError::Unsuitable)?).await?;
+        ledger.count_one();
+        Ok(true)
+    }
+
+    async fn keep_ledger(&self, ledger: Ledger) {
+        let directory = self.0.data_dir.join(DIRECTORY);
+        let doing = "noting what was mailed";
+        let writing = move || ledger.write(&directory).map_err(|source| NodeError::Io { doing, source });
+        if let Err(error) = worker::block(doing, writing).await {
+            tracing::warn!(%error, "a mail may come again after a restart");
+        }
     }
 
     /// Says how the machines are, also where all is well.
@@ -306,36 +327,44 @@ impl Node {
     }
 
     /// Sends what waits. `waits` says until when each that was not taken is left alone.
-    async fn send_queue(&self, options: &MailOptions, waits: &mut BTreeMap<PathBuf, Instant>) {
+    async fn send_queue(&self, options: &MailOptions, waits: &mut BTreeMap<PathBuf, Wait>) {
         let directory = self.0.data_dir.join(DIRECTORY);
         let found = worker::block("looking for mail", move || Ok::<_, NodeError>(waiting(&directory))).await;
         let found = found.unwrap_or_default();
         waits.retain(|path, _| found.contains(path));
+        self.show_refusal(waits);
         for path in found {
-            if waits.get(&path).is_some_and(|until| *until > time::mono()) {
+            if self.is_draining() || waits.get(&path).is_some_and(|wait| wait.until > time::mono()) {
                 continue;
             }
-            let reading = path.clone();
-            let mail = worker::block("reading a mail", move || Ok::<_, NodeError>(fs::read(reading).ok())).await;
-            let Ok(Some(mail)) = mail else { continue };
-            let end = mail.iter().position(|byte| *byte == b'\n').unwrap_or_default();
-            let (to, text) = mail.split_at(end);
-            let sent = options.send(&String::from_utf8_lossy(to), text.get(1..).unwrap_or_default().to_vec()).await;
-            let mut refused = self.0.mail.refused.lock();
-            match sent {
-                Ok(()) => {
-                    *refused = None;
-                    // The next look must not find it.
-                    let _gone = fs::remove_file(path);
-                }
-                Err(why) => {
-                    tracing::warn!(why, "a mail waits for its relay");
-                    *refused = Some(why);
-                    waits.insert(path, time::mono() + MAIL_RETRY);
-                }
+            let file = path.clone();
+            let reached = Relay::with(options, COMMAND_PATIENCE, move |relay| send_file(relay, &file)).await;
+            let (is_reached, before) = (reached.is_ok(), waits.remove(&path));
+            if let Err(why) = reached.flatten() {
+                tracing::warn!(why, "a mail waits for its relay");
+                let pause = before.map_or(MAIL_RETRY_FIRST, |wait| (wait.pause * 2).min(MAIL_RETRY_MAX));
+                waits.insert(path, Wait { until: time::mono() + pause, pause, why });
+            }
+            self.show_refusal(waits);
+            // The next mail would wait as long in vain, and new alarms behind it.
+            if !is_reached {
+                break;
             }
         }
     }
+
+    fn show_refusal(&self, waits: &BTreeMap<PathBuf, Wait>) {
+        *self.0.mail.refused.lock() = waits.values().next().map(|wait| wait.why.clone());
+    }
+}
+
+fn send_file(relay: &mut Relay, path: &Path) -> Result<(), String> {
+    let mail = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let (to, text) = mail.split_at(mail.iter().position(|byte| *byte == b'\n').unwrap_or_default());
+    relay.send(&String::from_utf8_lossy(to), text.get(1..).unwrap_or_default())?;
+    // At once, before `QUIT`: a node that ends in between would send it again.
+    let _gone = fs::remove_file(path);
+    Ok(())
 }
 
 /// Counts weeks that begin on Monday at 8:00 UTC.
@@ -372,27 +401,33 @@ fn findings(alarms: &[Alarm]) -> String {
     alarms.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-fn mails_of(options: &MailOptions, bundle: &Bundle, text: &str) -> Result<Vec<Vec<u8>>, String> {
-    let name = bundle.name();
-    let count = bundle.bytes.len().div_ceil(MAIL_PART_BYTES).max(1);
-    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
-    let mut mails = Vec::new();
-    for (at, part) in bundle.bytes.chunks(MAIL_PART_BYTES).enumerate() {
-        let number = at + 1;
-        let (file, how) = if count == 1 {
-            (name.clone(), String::new())
-        } else {
-            let how =
-                format!("\nThis is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");
-            (format!("{name}.part{number:03}of{count:03}"), how)
-        };
-        let text = if at == 0 { format!("{text}{how}") } else { how };
-        let parts = MultiPart::mixed()
-            .singlepart(plain(text))
-            .singlepart(Attachment::new(file).body(part.to_vec(), binary.clone()));
-        mails.push(options.message(&format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id), parts)?);
+/// Bytes of a file that fit into one mail beside a text. Base64 makes a line of 78 bytes of 57. The servers behind the relay may
+/// take less than it does, so a high limit makes parts no larger.
+fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
+    let fitting = |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
+    limit.map_or(MAIL_PART_BYTES, fitting).clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
+}
+
+/// The mail with part `number`, from 1.
+fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
+    let (mut file, count) = (bundle.name(), bundle.bytes.len().div_ceil(part_bytes));
+    let mut text = if number == 1 { bundle.findings.clone() } else { String::new() };
+    if count > 1 {
+        file += &format!(".part{number:03}of{count:03}");
+        text += &format!("This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");
     }
-    Ok(mails)
+    let part = bundle.bytes.chunks(part_bytes).nth(number - 1).unwrap_or_default().to_vec();
+    let part =
+        Body::new_with_encoding(part, ContentTransferEncoding::Base64).map_err(|_bytes| "it cannot be encoded")?;
+    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
+    let parts =
+        MultiPart::mixed().singlepart(plain(text)).singlepart(Attachment::new(one_line(&file)).body(part, binary));
+    options.message(&format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id), parts)
+}
+
+/// For a header, also where the text comes from somebody else: a line end would begin another one.
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 #[cfg(test)]
@@ -419,6 +454,25 @@ mod tests {
         let mail = String::from_utf8(mail).unwrap();
         let (head, _) = mail.split_once("\r\n\r\n").unwrap();
         assert!(!head.lines().any(|line| line.starts_with("Bcc")), "{head}");
+    }
+
+    #[test]
+    fn a_line_end_in_an_address_begins_no_header() {
+        for text in [
+            "a@site.example\r\nBcc: all@site.example",
+            "\"A\r\nBcc: all@site.example\" <a@site.example>",
+            "A\r\n B <a@site.example>",
+        ] {
+            for options in [
+                MailOptions { from: text.to_owned(), ..options() },
+                MailOptions { to: vec![text.to_owned()], ..options() },
+            ] {
+                assert!(
+                    options.message("s", MultiPart::mixed().singlepart(plain("x".to_owned()))).is_err(),
+                    "{options:?}"
+                );
+            }
+        }
     }
 
     #[test]

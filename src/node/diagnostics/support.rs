@@ -23,15 +23,18 @@ impl Node {
         self.0.support.upload.is_some() || self.mail_state().is_some()
     }
 
-    /// Sends a bundle to the vendor: straight to `support_url`, else by mail.
+    /// Sends a bundle to the vendor: straight to `support_url`, else by mail; with `part`, only that mail.
     ///
     /// # Errors
     /// Where it may not, or does not arrive.
-    pub async fn send_bundle(&self, caller: &Caller, id: &str) -> Result<(), NodeError> {
+    pub async fn send_bundle(&self, caller: &Caller, id: &str, part: Option<usize>) -> Result<(), NodeError> {
         let bundle = self.bundle(id)?;
         let Some(vendor) = self.0.support.upload.clone() else {
-            return self.mail_bundle(caller, id).await;
+            return self.mail_bundle(caller, id, part).await;
         };
+        if part.is_some() {
+            return Err(NodeError::Unsuitable("an upload has no parts; nothing was sent".to_owned()));
+        }
         let to = redact::addresses(&vendor.url);
         let sending = move || vendor.send(&bundle.name(), &bundle.bytes).map_err(NodeError::Unsuitable);
         worker::block("sending a bundle", sending).await?;

@@ -19,7 +19,7 @@ use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Error, Proxy};
 
 use crate::base::limits::RELEASE_FILE_BYTES_MAX;
-use crate::base::release;
+use crate::base::{redact, release};
 use crate::net::resolve;
 use crate::node::diagnostics::status::TARGET;
 
@@ -70,10 +70,13 @@ impl Vendor {
     /// # Errors
     /// For people.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        let url = format!("{}/{name}", self.url.trim_end_matches('/'));
+        // A signed address has its signature in the query, which stays at the end, and out of every message.
+        let (place, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
+        let target = format!("{}/{name}{query}", place.trim_end_matches('/'));
+        let url = redact::addresses(&target);
         let agent = self.agent().map_err(|error| format!("{url}: {error}; nothing was sent"))?;
         // What is sent to this host goes to no other one.
-        let request = agent.put(&url).config().max_redirects(0).build();
+        let request = agent.put(&target).config().max_redirects(0).build();
         let answer = request.send(bytes).map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
         let status = answer.status();
         if status.is_success() { Ok(()) } else { Err(format!("{url} answers {status}: it was not taken")) }

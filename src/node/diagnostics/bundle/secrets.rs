@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use aho_corasick::AhoCorasick;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::base::codec;
 use crate::node::access::TOKEN_PREFIX;
@@ -15,6 +16,8 @@ use crate::proto::control::State;
 const PIECE_BYTES: usize = 12;
 /// Letters behind the beginning of a token that make it one.
 const TOKEN_LETTERS_MIN: usize = 40;
+/// All but the unreserved characters of RFC 3986.
+const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// All secrets that are known, in every form.
 pub struct Secrets {
@@ -24,8 +27,8 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Those of a data directory and of the control state.
-    pub fn of(data: &Path, state: &State) -> Self {
+    /// Those of a data directory and of the control state, and the password for the mail relay.
+    pub fn of(data: &Path, state: &State, password: Option<&str>) -> Self {
         let files = fs::read_dir(data.join("identity")).into_iter().flatten().filter_map(Result::ok);
         let keys =
             files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|ending| ending == "key"));
@@ -34,10 +37,10 @@ impl Secrets {
         });
         let birth =
             state.birth.as_ref().map(|birth| ("the secret of the cluster".to_owned(), birth.context_secret.to_vec()));
-        Self::new(keys.chain(birth))
+        Self::new(keys.chain(birth), password)
     }
 
-    fn new(secrets: impl Iterator<Item = (String, Vec<u8>)>) -> Self {
+    fn new(secrets: impl Iterator<Item = (String, Vec<u8>)>, password: Option<&str>) -> Self {
         let (mut forms, mut of) = (Vec::new(), Vec::new());
         for (name, secret) in secrets {
             for piece in secret.chunks_exact(PIECE_BYTES) {
@@ -46,6 +49,12 @@ impl Secrets {
                     of.push(name.clone());
                 }
             }
+        }
+        // Whole, and only a long one: a password may be made of words that every bundle has.
+        if let Some(password) = password.filter(|password| password.len() >= PIECE_BYTES) {
+            forms.extend(forms_of(password.as_bytes()));
+            forms.push(utf8_percent_encode(password, URL_ESCAPED).to_string().into_bytes());
+            of.resize(forms.len(), "the password for the mail relay".to_owned());
         }
         Self { forms: AhoCorasick::new(forms).ok(), of }
     }
@@ -114,7 +123,7 @@ mod tests {
     #[test]
     fn a_secret_is_found_in_every_form_and_place_and_nothing_else_is() {
         let secret: Vec<u8> = (0..32_u8).map(|n| n.wrapping_mul(37) ^ 0xa5).collect();
-        let secrets = Secrets::new([("the key".to_owned(), secret.clone())].into_iter());
+        let secrets = Secrets::new([("the key".to_owned(), secret.clone())].into_iter(), None);
         for shift in 0..3 {
             let text = [&b"abc"[..shift], &secret].concat();
             let hex: String = text.iter().map(|byte| format!("{byte:02X}")).collect();

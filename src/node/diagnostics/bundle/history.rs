@@ -1,0 +1,87 @@
+//! Which bundle went when to whom. The audit has it. A cluster without a majority has no audit, and that is when bundles are made:
+//! then the machine notes it in a file of its own.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::base::time;
+use crate::node::access::Caller;
+use crate::node::error::NodeError;
+use crate::node::{Node, worker};
+use crate::proto::access::audit::Chain;
+use crate::proto::control::Command;
+use crate::store::data_dir;
+
+/// For the audit, and for the disk: either may be what the bundle is to explain.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// A JSON list of [`Step`].
+const FILE: &str = "bundles/unaudited.json";
+/// In that file, and shown: more than a year of support cases.
+const STEPS_MAX: usize = 100;
+
+/// Somebody made, fetched or sent a bundle.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    pub at: String,
+    pub by: String,
+    /// None through the control socket.
+    pub from: Option<IpAddr>,
+    pub what: String,
+}
+
+impl Node {
+    /// The newest first.
+    pub async fn bundle_history(&self) -> Vec<Step> {
+        let path = self.0.data_dir.join(FILE);
+        let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
+        let mut steps = tokio::time::timeout(PATIENCE, reading).await.ok().and_then(Result::ok).unwrap_or_default();
+        let state = self.state();
+        let is_of_bundle =
+            |what: &str| what.split_once(' ').is_some_and(|(_, rest)| rest.starts_with("diagnostics bundle "));
+        let audited = state.audit_chain(Chain::All).entries().filter(|entry| is_of_bundle(&entry.what));
+        steps.extend(audited.map(|entry| Step {
+            at: time::rfc3339(entry.by.at_ms),
+            by: entry.by.name.clone(),
+            from: entry.by.from,
+            what: entry.what.clone(),
+        }));
+        steps.sort_by(|one, other| one.at.cmp(&other.at));
+        steps.into_iter().rev().take(STEPS_MAX).collect()
+    }
+
+    /// Notes that somebody fetches a whole bundle.
+    pub async fn note_download(&self, caller: &Caller, id: &str) {
+        self.note_bundle(caller, format!("downloads diagnostics bundle {id}")).await;
+    }
+
+    /// `what`: a verb, then `diagnostics bundle`.
+    pub(in crate::node::diagnostics) async fn note_bundle(&self, caller: &Caller, what: String) {
+        let noted = tokio::time::timeout(PATIENCE, self.order_in_words(caller, what.clone(), Command::Note)).await;
+        if matches!(noted, Ok(Ok(_))) {
+            return;
+        }
+        tracing::warn!(by = %caller.name, what, "the audit could not be told");
+        let step = Step { at: time::rfc3339(time::wall_ms()), by: caller.name.to_string(), from: caller.from, what };
+        let (node, doing) = (self.clone(), "noting who got a bundle");
+        let writing = worker::block(doing, move || {
+            let _alone = node.0.bundles.noting.lock();
+            append(&node.0.data_dir.join(FILE), step).map_err(|source| NodeError::Io { doing, source })
+        });
+        let _the_log_has_it = tokio::time::timeout(PATIENCE, writing).await;
+    }
+}
+
+fn read(path: &Path) -> Vec<Step> {
+    fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+}
+
+fn append(path: &Path, step: Step) -> std::io::Result<()> {
+    let mut steps = read(path);
+    steps.push(step);
+    steps.drain(..steps.len().saturating_sub(STEPS_MAX));
+    data_dir::write_whole(path, &serde_json::to_vec(&steps)?)
+}
