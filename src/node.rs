@@ -141,6 +141,8 @@ struct Cluster {
     wire: OnceLock<Arc<dyn Wire>>,
     /// What this node remembers of its part in the ring.
     marks: MarksFile,
+    /// Held while the marks are written. Writers that waited on threads would take one for each partition.
+    marks_turn: tokio::sync::Mutex<()>,
     /// Whether it has what it said it had, and what it remembers of the others.
     stand: Stand,
     hints: Hints,
@@ -183,6 +185,7 @@ impl Cluster {
         Self {
             wire: OnceLock::new(),
             marks,
+            marks_turn: tokio::sync::Mutex::default(),
             stand,
             hints,
             view: RwLock::new(Arc::new(View::new(index, state))),

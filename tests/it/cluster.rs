@@ -434,3 +434,11 @@ async fn nodes_that_are_restarted_in_turn_fail_no_request_that_is_tried_once_els
     assert_eq!((&told.failed, told.unknown), (&Vec::new(), 0));
     all_there(&cluster, &told, &[0, 1, 2]).await;
 }
+
+#[tokio::test]
+async fn growing_to_three_nodes_takes_no_thread_for_each_partition() {
+    let cluster = Cluster::start(3).await;
+    let inside = call(&cluster.client(0), "GET", "/v1/members/1/inside", &[], "").await.json();
+    let threads = std::fs::read_dir(format!("/proc/{}/task", inside["process"]["pid"])).unwrap().count();
+    assert!(threads < 64 + std::thread::available_parallelism().unwrap().get(), "{threads}");
+}

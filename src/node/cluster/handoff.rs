@@ -333,6 +333,7 @@ impl Node {
         change: impl FnOnce(&mut crate::store::marks::Marks) + Send + 'static,
     ) -> Result<(), NodeError> {
         let node = self.clone();
+        let _turn = self.0.cluster.marks_turn.lock().await;
         worker::block("noting the part in the ring", move || {
             node.0.cluster.marks.change(change).map_err(|error| NodeError::Io {
                 doing: "noting this node's part in the ring",
