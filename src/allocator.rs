@@ -2,6 +2,8 @@
 #![expect(unsafe_code, reason = "calls into the allocator that the whole program is linked with")]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use libmimalloc_sys as mimalloc;
 
@@ -61,8 +63,24 @@ unsafe impl GlobalAlloc for Mimalloc {
     }
 }
 
+/// How often [`give_back`] was called.
+static ROUND: AtomicU64 = AtomicU64::new(0);
+
 /// Returns free memory to the operating system. Takes some milliseconds; for idle times.
 pub fn give_back() {
+    ROUND.fetch_add(1, Ordering::Relaxed);
+    join_give_back();
+}
+
+/// Does this thread's part of the last [`give_back`], once: mimalloc frees the pages of a thread only on that thread.
+pub fn join_give_back() {
+    thread_local! {
+        static JOINED: Cell<u64> = const { Cell::new(0) };
+    }
+    let round = ROUND.load(Ordering::Relaxed);
+    if JOINED.replace(round) == round {
+        return;
+    }
     unsafe extern "C" {
         fn mi_collect(force: bool);
     }

@@ -9,6 +9,7 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
 
+use crate::allocator;
 use crate::api::routes;
 use crate::base::exit::Exit;
 use crate::base::flight::{PanicSaid, Stage};
@@ -234,7 +235,11 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
 
 fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
     let panics = panic_hook::note_all();
-    let runtime = runtime::Builder::new_multi_thread().enable_all().thread_name("worker").build();
+    let runtime = runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("worker")
+        .on_thread_park(allocator::join_give_back)
+        .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(place, config, &logs, panics));
     // Behind all that the end of the runtime says.

@@ -463,6 +463,8 @@ pub const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
 /// Requests between two looks at the disk below which the node rests, probes and scrapes included: memory that a burst
 /// before took goes back then.
 pub const RESTING_REQUESTS_MAX: u64 = 20;
+/// Looks at the disk after which a node that rests gives memory back again: half a minute.
+pub const RESTING_LOOKS: u64 = 60;
 
 /// How long a start waits for a data directory that another process holds: one that was killed lets go of it only when
 /// its last disk write has ended.

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::allocator;
 use crate::base::exit;
 use crate::base::exit::Exit;
-use crate::base::limits::{DISK_CHECK_EVERY, INDEX_STALL_ALARM, INDEX_STALL_EXIT, RESTING_REQUESTS_MAX};
+use crate::base::limits::{DISK_CHECK_EVERY, INDEX_STALL_ALARM, INDEX_STALL_EXIT, RESTING_LOOKS, RESTING_REQUESTS_MAX};
 use crate::node::diagnostics::crashes::last_words;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
@@ -43,16 +43,17 @@ impl Health {
 #[derive(Default)]
 struct Rest {
     seen: u64,
-    was_busy: bool,
+    /// Looks since the node was last busy.
+    quiet: u64,
 }
 
 impl Rest {
-    /// Whether the node was busy and is no more, from how many requests it has answered so far.
-    fn begins(&mut self, answered: u64) -> bool {
+    /// Whether to give memory back, from how many requests the node has answered so far: when its rest begins, and then now
+    /// and then, as the work for other nodes takes memory too.
+    fn is_due(&mut self, answered: u64) -> bool {
         let busy = answered.saturating_sub(self.seen) > RESTING_REQUESTS_MAX;
-        let begins = self.was_busy && !busy;
-        (self.seen, self.was_busy) = (answered, busy);
-        begins
+        (self.seen, self.quiet) = (answered, if busy { 0 } else { self.quiet + 1 });
+        self.quiet % RESTING_LOOKS == 1
     }
 }
 
@@ -131,7 +132,7 @@ impl Node {
         let mut rest = Rest::default();
         loop {
             every.tick().await;
-            if rest.begins(node.telemetry().total()) {
+            if rest.is_due(node.telemetry().total()) {
                 let _only_later = worker::block("giving memory back", || {
                     allocator::give_back();
                     Ok(())

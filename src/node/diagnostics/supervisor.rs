@@ -128,7 +128,7 @@ impl Supervisor<'_> {
         let mut command = Command::new(program::own()?);
         command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
         // A node that rests should be small (docs/adr/0009-memory.md).
-        command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0").env("MIMALLOC_PURGE_DELAY", "100");
+        command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0").env("MIMALLOC_PURGE_DELAY", "1000");
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(deck) = deck {
             command.env(flight::DECK, deck);

@@ -350,6 +350,7 @@ impl<I: Index> IndexWriter<I> {
         let mut partition = self.shared.lock(partition);
         partition.applied += 1;
         partition.recent.clear();
+        partition.overlay.shrink_to_fit();
     }
 
     fn settle(&mut self) -> Result<(), IndexError> {

@@ -42,6 +42,7 @@ impl Recent {
     }
 
     pub(super) fn clear(&mut self) {
-        self.0.clear();
+        // Its table goes too.
+        *self = Self::default();
     }
 }
