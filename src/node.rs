@@ -253,7 +253,8 @@ impl Node {
                 tracing::debug!(%error, "a bucket that is not known here is taken for missing");
             }
         };
-        self.0.catch_ups.after_now(ask).await;
+        // Boxed, as each request would carry its size.
+        Box::pin(self.0.catch_ups.after_now(ask)).await;
         let view = self.view();
         view.named(bucket)?;
         Ok(view)

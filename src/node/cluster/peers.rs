@@ -68,7 +68,7 @@ impl Inbox for Post {
             match lane {
                 wire::Lane::Control => match self.group.get() {
                     Some(group) => {
-                        let body = Blob(group.handle(from, body).await.into());
+                        let body = Blob(Box::pin(group.handle(from, body)).await.into());
                         // Only now: what it says is durable is.
                         let standing = self.node.get().and_then(Node::standing);
                         Vouched { standing, body }.encode()

@@ -72,12 +72,13 @@ impl Node {
         self.0.store.floor(slot)
     }
 
+    /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
     async fn tell(&self, from: NodeId, question: RequestFrame) -> Response {
         if question.ask == Request::Remember {
             return self.remembered(from);
         }
         if let Request::Diagnosis(wish) = question.ask {
-            return Response::Diagnosis(Box::new(self.find(from, *wish).await));
+            return Response::Diagnosis(Box::new(Box::pin(self.find(from, *wish)).await));
         }
         if let Request::Task(request) = question.ask {
             return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
@@ -119,23 +120,29 @@ impl Node {
                 Err(why) => Response::Refused(why),
             },
             Request::Forward(forwarded) => self.take_forward(from, &view, *forwarded, until_ms),
-            Request::PageOfObjects { partition, after } => self.page(&view, from, partition, after, true).await,
-            Request::PageOfDigests { partition, after } => self.page(&view, from, partition, after, false).await,
+            Request::PageOfObjects { partition, after } => {
+                Box::pin(self.page(&view, from, partition, after, true)).await
+            }
+            Request::PageOfDigests { partition, after } => {
+                Box::pin(self.page(&view, from, partition, after, false)).await
+            }
             Request::These { partition, places } => self.these(&view, partition, &places),
             Request::Where { place } => self.show(&view, &place),
-            Request::Rows(wish) => self.rows(&view, question.epoch, *wish).await,
+            Request::Rows(wish) => Box::pin(self.rows(&view, question.epoch, *wish)).await,
             Request::Roots { slots } => self.tell_roots(&view, from, &slots),
-            Request::Leaves { partition } => self.tell_leaves(&view, from, partition).await,
+            Request::Leaves { partition } => Box::pin(self.tell_leaves(&view, from, partition)).await,
             Request::PageOfLeaves { partition, leaves, after } => {
-                self.tell_page_of_leaves(&view, from, partition, leaves, after).await
+                Box::pin(self.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, places } => self.tell_digests_of(&view, partition, places),
             Request::Remember => self.remembered(from),
             Request::Diagnosis(_) | Request::Task(_) => Response::Refused(Why::NotYet),
             Request::Tombstones { partition, floor, tombstones } => {
-                self.tell_agreed(&view, partition, floor, tombstones).await
+                Box::pin(self.tell_agreed(&view, partition, floor, tombstones)).await
             }
-            Request::Purge { partition, floor, tombstones } => self.tell_removed(partition, floor, &tombstones).await,
+            Request::Purge { partition, floor, tombstones } => {
+                Box::pin(self.tell_removed(partition, floor, &tombstones)).await
+            }
         }
     }
 

@@ -162,7 +162,7 @@ impl Node {
         let Done { context, stamp, acked_by } = self.write(&view, wanted).await?;
         let siblings = match bucket.definition.kind {
             Kind::Lww => None,
-            Kind::Siblings => self.count_siblings(&place, deadline_ms).await,
+            Kind::Siblings => Box::pin(self.count_siblings(&place, deadline_ms)).await,
         };
         Ok(Receipt {
             outcome: "ok",
@@ -214,7 +214,7 @@ impl Node {
         }
         let stored_here = self.is_alone(slot);
         let written = if !self.is_serving() || !slot.is_owner(me, known.numbers) {
-            self.forward(&wanted).await
+            Box::pin(self.forward(&wanted)).await
         } else {
             self.coordinate(wanted).await
         };

@@ -133,7 +133,7 @@ impl Run {
             while let Some(effect) = self.core.poll_effect() {
                 match effect {
                     read::Effect::Answer(answer) => return Ok(answer),
-                    read::Effect::Refresh => self.begin_again().await?,
+                    read::Effect::Refresh => Box::pin(self.begin_again()).await?,
                     read::Effect::AskObject { to } => self.ask_object(to),
                     read::Effect::AskDigest { to } => self.ask_digest(to),
                     read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),

@@ -81,7 +81,7 @@ impl Node {
         }
         loop {
             let floor = self.0.store.floor(place.partition());
-            let found = match self.read_object(place, Level::default(), wanted.deadline_ms).await {
+            let found = match Box::pin(self.read_object(place, Level::default(), wanted.deadline_ms)).await {
                 // A bucket may need fewer owners for a write than for a read. What is not known here stays beside the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
                 found => found?,
