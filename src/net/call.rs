@@ -121,8 +121,14 @@ impl Endpoint {
         let exchange = async move {
             let (head, mut body) = sender.send_request(request).await?.into_parts();
             let mut text = Vec::new();
+            let has_end =
+                [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name));
             // A program may print its progress while it works.
             while let Some(frame) = body.frame().await {
+                // Such an answer ends with its connection, which many servers close without telling TLS.
+                if frame.is_err() && !has_end {
+                    break;
+                }
                 text.extend(frame?.into_data().unwrap_or_default().iter().take(TASK_TEXT_BYTES_MAX - text.len()));
             }
             Ok((head.status, String::from_utf8_lossy(&text).trim().to_owned()))
@@ -134,6 +140,23 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::Endpoint;
+
+    #[tokio::test]
+    async fn an_answer_without_a_length_may_end_with_an_unclean_close() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        for (length, is_whole) in [("", true), ("content-length: 9\r\n", false)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let endpoint = Endpoint::new(&format!("http://{}", listener.local_addr().unwrap()), &[]).unwrap();
+            let program = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                // A socket with unread bytes closes with a reset.
+                stream.read_u8().await.unwrap();
+                stream.write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes()).await.unwrap();
+            };
+            let (answer, ()) = tokio::join!(endpoint.post(endpoint.connect(&[]).await.unwrap(), &[]), program);
+            assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
+        }
+    }
 
     #[test]
     fn only_loopback_and_named_hosts_are_endpoints() {
