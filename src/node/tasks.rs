@@ -9,7 +9,9 @@ use tokio::sync::{RwLock, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use crate::base::id::NodeId;
-use crate::base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_ASK_MS_MAX, TASK_WAITERS_MAX};
+use crate::base::limits::{
+    CLOCK_REPORT_LAG_MS, CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_ASK_MS_MAX, TASK_WAITERS_MAX,
+};
 use crate::base::time;
 use crate::control::group::Group;
 use crate::net::call::Endpoint;
@@ -307,7 +309,9 @@ impl Node {
     }
 
     fn cluster_time_ms(&self) -> u64 {
-        schedule::cluster_time(self.other_clocks().into_iter().flatten().chain([time::wall_ms()]).collect())
+        let own_ms = time::wall_ms();
+        let median_ms = schedule::cluster_time(self.other_clocks().into_iter().flatten().chain([own_ms]).collect());
+        if own_ms.abs_diff(median_ms) <= CLOCK_REPORT_LAG_MS { own_ms } else { median_ms }
     }
 
     /// A node that has just started does not know yet whether its clock is the wrong one.

@@ -235,6 +235,23 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
 }
 
 #[tokio::test]
+async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
+    let cluster = Cluster::start(3).await;
+    let (client, began, mut errors_ms) = (cluster.client(0), Instant::now(), Vec::new());
+    cluster.cut("clock=86400@1");
+    while began.elapsed() < Duration::from_secs(10) {
+        let asked_ms = time::wall_ms();
+        let lease =
+            ask(&client, "POST", "tasks/now/take?as=1.10000.worker&wait=9s&create=always", Value::Null).await.json();
+        let tick_ms = time::parse_rfc3339(lease["tick"].as_str().unwrap()).unwrap();
+        errors_ms.push(tick_ms.abs_diff(tick_ms.clamp(asked_ms, time::wall_ms())));
+        ask(&client, "POST", "tasks/now/done", json!({ "fence": lease["fence"], "outcome": "ok" })).await;
+    }
+    errors_ms.sort_unstable();
+    assert!(errors_ms[errors_ms.len() * 9 / 10] < 1500 && errors_ms.last() < Some(&60_000), "{errors_ms:?}");
+}
+
+#[tokio::test]
 async fn nodes_without_a_majority_run_only_the_tasks_for_each_machine() {
     let (cluster, each, one) = (Cluster::start(3).await, Program::listen().await, Program::listen().await);
     let client = cluster.client(0);

@@ -29,6 +29,8 @@ pub const TASK_ASK_MS_MAX: u64 = 5000;
 pub const TASK_WAIT_MS_MAX: u64 = 60_000;
 /// Workers that wait at one node: a quarter of its requests, so that devices still get in.
 pub const TASK_WAITERS_MAX: usize = 256;
+/// Gossip brings the clocks of other nodes this late. A node's own clock is the better one while it is as near to their median.
+pub const CLOCK_REPORT_LAG_MS: u64 = 1000;
 /// A last tick further in the future comes from a wrong clock. A nearer one is waited for, so that no tick runs twice when a
 /// clock goes from a day ahead to a day behind.
 pub const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;

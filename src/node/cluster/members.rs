@@ -101,6 +101,7 @@ impl Node {
         };
         let keeper = Keeper {
             membership: Membership::new(setup, now_ms()),
+            news: News::default(),
             node: self,
             peers,
             links: BTreeMap::new(),
@@ -288,6 +289,8 @@ struct Keeper {
     node: Node,
     peers: Peers,
     membership: Membership,
+    /// As it was last gathered.
+    news: News,
     links: BTreeMap<NodeId, Link>,
     /// When this task was last seen to run.
     beat: Instant,
@@ -404,7 +407,11 @@ impl Keeper {
             // Whom it sees changes sooner than the rest, and the others compare it with what they see.
             digests: figures.digests.map(|digests| Digests { members: self.node.digest_of_members(), ..digests }),
         };
-        self.membership.tell(news, now_ms());
+        if news != self.news {
+            // Others count the clock on from the arrival of each change, and the figures may be seconds old.
+            self.membership.tell(News { wall_ms: time::wall_ms(), ..news.clone() }, now_ms());
+            self.news = news;
+        }
         self.do_chores();
     }
 

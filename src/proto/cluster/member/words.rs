@@ -49,7 +49,7 @@ pub struct News {
     pub standing: Option<DurablePositions>,
     /// What it holds, in short; none before it has looked.
     pub digests: Option<Digests>,
-    /// Its wall clock, a few seconds ago, in milliseconds; 0 before it has looked.
+    /// Its wall clock when this last changed, in milliseconds; 0 before it has looked.
     pub wall_ms: u64,
     /// What is wrong with it by its own word.
     pub alarms: CodeSet,
