@@ -14,6 +14,7 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use fjall::config::PartitioningPolicy;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use parking_lot::{Condvar, Mutex};
 
@@ -35,6 +36,9 @@ const WORKER_THREADS: usize = 1;
 /// past the limit; behind a long compaction its queue of 1,000 filled up with such requests, the worker then waited for
 /// a place in the queue that only it empties, and the index stood still.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
+/// By level, whether a table's block index and filter come in small pieces; the last entry holds for all deeper levels. fjall
+/// begins one level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
+const PARTITIONED: [bool; 3] = [false, false, true];
 /// How often a settling waits before it looks again: fjall offers no notification.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Full memtables that wait to be written, and runs of tables that wait to be merged, before writes wait for them: fjall's
@@ -84,8 +88,13 @@ impl FjallIndex {
             .manual_journal_persist(true)
             .open()
             .map_err(from_fjall)?;
-        let options =
-            || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_NEVER_FULL).manual_journal_persist(true);
+        let options = || {
+            KeyspaceCreateOptions::default()
+                .max_memtable_size(MEMTABLE_NEVER_FULL)
+                .manual_journal_persist(true)
+                .index_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
+                .filter_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
+        };
         let objects = database.keyspace(KEYSPACE, options).map_err(from_fjall)?;
         let next = objects.tree.get_highest_seqno().map_or(0, |highest| highest + 1);
         database.supervisor.seqno.fetch_max(next);
