@@ -195,8 +195,13 @@ pub const OWNER_CONNECTIONS_MAX: usize = 64;
 /// as many connections again to what the owner wants to know or do meanwhile, the long jobs among it.
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
 
-/// Requests inside the door at once; the next one is answered 503 with Retry-After at once instead of queueing.
+/// Requests at work at once. Further ones wait in line.
 pub const REQUESTS_MAX: usize = 1024;
+/// Requests that wait in line, one for each connection there may be. Further ones get 503 at once.
+pub const REQUESTS_WAITING_MAX: usize = CONNECTIONS_MAX;
+/// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
+/// at once: without the wait a node would do little else than refuse.
+pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// HTTP/2 streams of one connection.
 pub const H2_STREAMS_MAX: u32 = 128;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::Method;
+use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -43,31 +44,47 @@ impl Held {
     }
 }
 
-/// Takes a place for a request: at once where no body is waited for, else with the end of the body, which then fails
-/// with [`NodeError::Busy`] where all places are taken.
+/// Takes a slot for a request: now if it has no body to wait for, else at the end of the body, which then fails with
+/// [`NodeError::Busy`] if no slot comes free in time.
 ///
 /// # Errors
 /// [`NodeError::Busy`].
-pub fn take_place(node: &Node, request: Request) -> Result<(Request, Held), NodeError> {
+pub async fn take_place(node: &Node, request: &mut Request) -> Result<Held, NodeError> {
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
-        return Ok((request, Held::Now(node.enter()?)));
+        if let Ok(permit) = node.enter() {
+            return Ok(Held::Now(permit));
+        }
+        return Box::pin(node.clone().wait_to_enter()).await.map(Held::Now);
     }
     // Asked again when the body has come; now, because nobody should send one for nothing.
     if node.is_full() {
         return Err(NodeError::Busy);
     }
-    let shelf = PermitSlot::default();
-    let held = Held::WithBody(shelf.clone());
-    let arriving = |body| Body::new(Arriving { node: node.clone(), body, shelf, arrived: false });
-    Ok((request.map(arriving), held))
+    let (shelf, body) = (PermitSlot::default(), std::mem::take(request.body_mut()));
+    let arriving = Arriving { node: node.clone(), body, shelf: shelf.clone(), in_line: None, arrived: false };
+    *request.body_mut() = Body::new(arriving);
+    Ok(Held::WithBody(shelf))
 }
 
 struct Arriving {
     node: Node,
     body: Body,
     shelf: PermitSlot,
+    /// The body has ended, and the request waits for a slot.
+    in_line: Option<BoxFuture<'static, Result<Permit, NodeError>>>,
     arrived: bool,
+}
+
+impl Arriving {
+    fn poll_permit(&mut self, context: &mut Context<'_>) -> Poll<Result<Permit, NodeError>> {
+        if self.in_line.is_none()
+            && let Ok(permit) = self.node.enter()
+        {
+            return Poll::Ready(Ok(permit));
+        }
+        self.in_line.get_or_insert_with(|| Box::pin(self.node.clone().wait_to_enter())).as_mut().poll(context)
+    }
 }
 
 impl HttpBody for Arriving {
@@ -78,10 +95,11 @@ impl HttpBody for Arriving {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let frame = if self.in_line.is_some() { None } else { ready!(Pin::new(&mut self.body).poll_frame(context)) };
         if frame.is_none() && !self.arrived {
+            let permit = ready!(self.poll_permit(context));
             self.arrived = true;
-            match self.node.enter() {
+            match permit {
                 Ok(place) => *self.shelf.lock() = Some(place),
                 Err(busy) => return Poll::Ready(Some(Err(busy.into()))),
             }

@@ -22,7 +22,6 @@ use crate::node::Node;
 use crate::node::access::{BadToken, Caller};
 use crate::node::diagnostics::drill;
 use crate::node::diagnostics::telemetry::Operation;
-use crate::node::error::NodeError;
 use crate::proto::access::audit::Via;
 use crate::proto::access::scope::Need;
 use crate::proto::diagnostics::alarm::judge::Shut;
@@ -138,20 +137,21 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let entrance = admit(&gate.node, &mut request, route).await;
         let admitted = entrance.is_ok();
-        let mut response = match entrance {
-            Ok(Entrance::Free) => run(request).await,
-            // Asked here too, while there is a request to say no to.
-            Ok(Entrance::Counted) if gate.node.is_full() => {
-                (row.refuse)(&gate.node, Problem::from(NodeError::Busy), &RefusedRequest::of(&request))
+        let slot = match entrance {
+            Ok(Entrance::Free) => Ok(None),
+            Ok(Entrance::Counted) => {
+                admission::take_place(&gate.node, &mut request).await.map(Some).map_err(Problem::from)
             }
-            Ok(Entrance::Counted) => match admission::take_place(&gate.node, request) {
-                Ok((request, place)) => {
-                    let response = run(request).await;
-                    place.release();
-                    response
+            Err(problem) => Err(problem),
+        };
+        let mut response = match slot {
+            Ok(slot) => {
+                let response = run(request).await;
+                if let Some(slot) = slot {
+                    slot.release();
                 }
-                Err(busy) => Problem::from(busy).into_response(),
-            },
+                response
+            }
             Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
         harden(&mut response, cache_of(route));

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::base::limits::{
     BODY_BYTES_IN_FLIGHT_MAX, EVENT_STREAMS_MAX, LISTS_MAX, LIVE_STREAMS_MAX, LOG_SEARCHES_MAX, LONG_JOBS_MAX,
-    OPERATION_BUDGET, OWNER_STREAMS_MAX, REQUESTS_MAX, ROWS_ANSWERED_MAX, ROWS_BUDGET, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
-    SMALL_BYTES,
+    OPERATION_BUDGET, OWNER_STREAMS_MAX, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, ROWS_ANSWERED_MAX,
+    ROWS_BUDGET, SMALL_BODY_BYTES_IN_FLIGHT_MAX, SMALL_BYTES,
 };
 use crate::node::Node;
 use crate::node::access::Caller;
@@ -22,6 +22,7 @@ pub type Permit = OwnedSemaphorePermit;
 /// All of them.
 pub struct Permits {
     requests: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
     small_bodies: Arc<Semaphore>,
     bodies: Arc<Semaphore>,
     lists: Arc<Semaphore>,
@@ -40,6 +41,7 @@ impl Permits {
         let free = |places| Arc::new(Semaphore::new(places));
         Self {
             requests: free(REQUESTS_MAX),
+            waiting: free(REQUESTS_WAITING_MAX),
             small_bodies: free(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: free(BODY_BYTES_IN_FLIGHT_MAX),
             lists: free(LISTS_MAX),
@@ -49,6 +51,16 @@ impl Permits {
             events: free(EVENT_STREAMS_MAX),
             owner_streams: free(OWNER_STREAMS_MAX),
             log_searches: free(LOG_SEARCHES_MAX),
+        }
+    }
+
+    async fn wait_in_line(&self) -> Result<Permit, NodeError> {
+        let _in_line = take(&self.waiting, 1)?;
+        tokio::select! {
+            // After a pause of the process both are ready, and the client has given up.
+            biased;
+            () = sleep(REQUEST_WAIT_MAX) => Err(NodeError::Busy),
+            permit = Arc::clone(&self.requests).acquire_owned() => permit.map_err(|_closed| NodeError::Busy),
         }
     }
 }
@@ -106,10 +118,18 @@ impl Node {
         take(&self.0.places.requests, 1)
     }
 
-    /// Whether [`Node::enter`] would fail now.
+    /// The same after a short wait in line.
+    ///
+    /// # Errors
+    /// [`NodeError::Busy`] where the line is full or too slow.
+    pub async fn wait_to_enter(self) -> Result<Permit, NodeError> {
+        self.0.places.wait_in_line().await
+    }
+
+    /// Whether the line is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.0.places.requests.available_permits() == 0
+        self.0.places.waiting.available_permits() == 0
     }
 
     /// Room for so many more bytes of a request's body, of which there are `before` in memory.
@@ -145,5 +165,31 @@ impl Node {
     /// [`NodeError::Busy`] where all are taken.
     pub(in crate::node) fn long_job(&self) -> Result<Permit, NodeError> {
         take(&self.0.places.long_jobs, 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::{Permits, take};
+    use crate::base::limits::{REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX};
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
+        let permits = Permits::new();
+        let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
+        let (mut first, mut second) = (pin!(permits.wait_in_line()), pin!(permits.wait_in_line()));
+        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
+        assert!(permits.wait_in_line().now_or_never().unwrap().is_err(), "the line is full");
+        drop((others, at_work.split(1)));
+        assert!(take(&permits.requests, 1).is_err(), "a newcomer does not pass the line");
+        let first = first.await.unwrap();
+        tokio::time::advance(2 * REQUEST_WAIT_MAX).await;
+        drop(first);
+        assert!(second.await.is_err(), "its turn came too late");
     }
 }
