@@ -447,6 +447,11 @@ pub const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
 /// After this the process ends so that a fresh start replays the journal; fjall has known ways to hang for ever.
 pub const INDEX_STALL_EXIT: Duration = Duration::from_secs(60);
 
+/// The index takes durable records in batches of this size, or after the delay, or at once when a scan waits for them.
+pub const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
+/// See [`INDEX_BATCH_BYTES`].
+pub const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
+
 /// fjall's block cache.
 pub const INDEX_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 /// Objects that were read or written lately.

@@ -160,6 +160,8 @@ impl Node {
         let node = self.clone();
         worker::block("examining the store", move || {
             let _place = place;
+            // An index that has failed is examined as it is.
+            let _behind = node.wait_for_all_of_it();
             let state = node.state();
             let mut tally = Tally::new();
             tally.unreadable.extend(node.0.store.unreadable().in_words());

@@ -1,4 +1,4 @@
-//! The index follows the journal: one thread takes durable groups in order, puts them into the index, clears the
+//! The index follows the journal: one thread takes durable groups in batches, puts them into the index, clears the
 //! overlay, and from time to time proves to the journal what the index holds on disk. A watchdog looks at its
 //! progress.
 
@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::allocator;
 use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::{CHECKPOINT_BYTES, CHECKPOINT_IDLE, INDEX_STALL_EXIT};
+use crate::base::limits::{CHECKPOINT_BYTES, CHECKPOINT_IDLE, INDEX_BATCH_BYTES, INDEX_BATCH_DELAY, INDEX_STALL_EXIT};
 use crate::base::time;
 use crate::proto::kv::key::IndexKey;
 use crate::store::index::{Change, Index, IndexError};
@@ -31,10 +31,20 @@ pub struct Failure {
     pub full: bool,
 }
 
-struct Group {
+/// Durable records that the index lacks, in the journal's order.
+struct Batch {
     records: Vec<Vec<u8>>,
+    bytes: u64,
     last: Sequence,
     behind: Position,
+    /// When the index takes it at the latest.
+    due: Instant,
+}
+
+impl Batch {
+    fn is_full(&self) -> bool {
+        self.bytes >= INDEX_BATCH_BYTES
+    }
 }
 
 /// What is to go.
@@ -47,7 +57,9 @@ enum Purge {
 #[derive(Default)]
 struct Queue {
     /// Bounded by the overlay's limit: every record in it is counted there before it is submitted.
-    groups: VecDeque<Group>,
+    batches: VecDeque<Batch>,
+    /// The highest record that a reader has waited for.
+    wanted: Sequence,
     purges: VecDeque<Purge>,
     applied: Sequence,
     /// Since when the thread has been busy with one step.
@@ -104,6 +116,8 @@ impl Progress {
             if left.is_zero() {
                 return Err(IndexError::Stalled);
             }
+            queue.wanted = queue.wanted.max(sequence);
+            self.work.notify_one();
             self.done.wait_for(&mut queue, left);
         }
         Ok(())
@@ -153,7 +167,18 @@ pub struct Follower<I> {
 
 impl<I: Index> writer::Follower for Follower<I> {
     fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
-        self.progress.lock().groups.push_back(Group { records, last, behind });
+        let bytes = records.iter().map(|record| record.len() as u64).sum();
+        let mut queue = self.progress.lock();
+        if let Some(batch) = queue.batches.back_mut().filter(|batch| !batch.is_full()) {
+            batch.records.extend(records);
+            (batch.bytes, batch.last, batch.behind) = (batch.bytes + bytes, last, behind);
+            if !batch.is_full() {
+                // The thread knows of this batch already.
+                return;
+            }
+        } else {
+            queue.batches.push_back(Batch { records, bytes, last, behind, due: time::mono() + INDEX_BATCH_DELAY });
+        }
         self.progress.work.notify_one();
     }
 
@@ -167,9 +192,10 @@ impl<I: Index> writer::Follower for Follower<I> {
         }
         for record in records {
             if let Some((place, _)) = record::decode(record).as_ref().and_then(Record::change) {
-                forget(&self.shared, &IndexKey::of_record(place), record.len(), Reason::Refused, |sequence| {
+                forget(&self.shared, &IndexKey::of_record(place), Reason::Refused, |sequence| {
                     before < sequence && sequence <= last
                 });
+                self.shared.overlay_bytes.fetch_sub(record.len(), Ordering::Relaxed);
             }
         }
     }
@@ -185,7 +211,7 @@ enum Reason {
 }
 
 /// Takes versions of a place out of the overlay. Nobody may find none there before the newest of them is known as recent.
-fn forget<I>(shared: &Shared<I>, place: &IndexKey, bytes: usize, reason: Reason, gone: impl Fn(Sequence) -> bool) {
+fn forget<I>(shared: &Shared<I>, place: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
     let partition = &mut *shared.lock(place.partition());
     if let Some(entries) = partition.overlay.get_mut(place) {
         let newest = entries.iter().rev().find(|entry| gone(entry.sequence)).map(|entry| entry.object.clone());
@@ -198,7 +224,6 @@ fn forget<I>(shared: &Shared<I>, place: &IndexKey, bytes: usize, reason: Reason,
             partition.overlay.remove(place);
         }
     }
-    shared.overlay_bytes.fetch_sub(bytes, Ordering::Relaxed);
 }
 
 /// The index's thread.
@@ -211,12 +236,16 @@ pub(super) struct IndexWriter<I> {
     /// Everything before this is proven.
     pub(super) proven: Position,
     pub(super) bytes_since_proof: u64,
+    /// Whether changes came since memory was last freed.
+    pub(super) has_worked: bool,
 }
 
 enum Work {
-    Apply(Group),
+    Apply(Batch),
     Purge(Purge),
     Settle,
+    /// Settle, and free memory: no write came for a while.
+    Rest,
     End,
 }
 
@@ -246,7 +275,8 @@ impl<I: Index> IndexWriter<I> {
 
     fn step(&mut self, work: Work) -> Result<(), IndexError> {
         match work {
-            Work::Apply(group) => self.apply(group),
+            Work::Apply(batch) => self.apply(&batch),
+            Work::Rest => self.settle().map(|()| self.free_memory()),
             Work::Purge(Purge::Bucket(bucket)) => PartitionId::all().try_for_each(|id| self.purge(id, bucket)),
             Work::Purge(Purge::Others(there, below)) => self.purge_others(&there, below),
             Work::End if self.progress.lock().held => Ok(()),
@@ -262,8 +292,12 @@ impl<I: Index> IndexWriter<I> {
                 queue.settle_wanted = false;
                 return Work::Settle;
             }
-            if let Some(group) = queue.groups.pop_front() {
-                return Work::Apply(group);
+            let is_urgent =
+                queue.wanted > queue.applied || queue.settle_wanted || queue.closed || !queue.purges.is_empty();
+            if let Some(batch) =
+                queue.batches.pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
+            {
+                return Work::Apply(batch);
             }
             if let Some(purge) = queue.purges.pop_front() {
                 return Work::Purge(purge);
@@ -271,10 +305,12 @@ impl<I: Index> IndexWriter<I> {
             if queue.closed {
                 return Work::End;
             }
-            if unproven {
+            if let Some(due) = queue.batches.front().map(|batch| batch.due) {
+                self.progress.work.wait_until(&mut queue, due);
+            } else if unproven || self.has_worked {
                 let timeout = self.progress.work.wait_for(&mut queue, CHECKPOINT_IDLE);
-                if timeout.timed_out() && !queue.held && queue.groups.is_empty() && !queue.closed {
-                    return Work::Settle;
+                if timeout.timed_out() && !queue.held && queue.batches.is_empty() && !queue.closed {
+                    return Work::Rest;
                 }
             } else {
                 self.progress.work.wait(&mut queue);
@@ -282,25 +318,29 @@ impl<I: Index> IndexWriter<I> {
         }
     }
 
-    fn apply(&mut self, group: Group) -> Result<(), IndexError> {
-        let decoded: Vec<_> = group.records.iter().map(|record| record::decode(record)).collect();
-        let mut changes = Vec::with_capacity(decoded.len());
-        for record in &decoded {
+    fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
+        let decoded: Vec<_> = batch.records.iter().map(|record| record::decode(record)).collect();
+        let (mut changes, mut overlay_bytes) = (Vec::with_capacity(decoded.len()), 0);
+        for (bytes, record) in batch.records.iter().zip(&decoded).rev() {
             if let Some((place, object)) = record.as_ref().and_then(Record::change) {
                 changes.push(Change { place, object });
+                overlay_bytes += bytes.len();
             }
         }
+        // The index takes keys faster in order. The sort is stable, so the newest change of a key comes first and stays.
+        changes.sort_by_key(|change| change.place);
+        changes.dedup_by_key(|change| change.place);
         self.shared.index.apply(&changes)?;
         // Only now: whoever finds nothing in the overlay finds it in the index.
-        for (bytes, record) in group.records.iter().zip(&decoded) {
-            if let Some((place, _)) = record.as_ref().and_then(Record::change) {
-                let place = IndexKey::of_record(place);
-                forget(&self.shared, &place, bytes.len(), Reason::Applied, |sequence| sequence <= group.last);
-            }
+        for change in &changes {
+            forget(&self.shared, &IndexKey::of_record(change.place), Reason::Applied, |sequence| {
+                sequence <= batch.last
+            });
         }
-        self.bytes_since_proof += group.records.iter().map(|record| record.len() as u64).sum::<u64>();
-        self.applied = group.behind;
-        self.progress.lock().applied = group.last;
+        self.shared.overlay_bytes.fetch_sub(overlay_bytes, Ordering::Relaxed);
+        self.bytes_since_proof += batch.bytes;
+        (self.applied, self.has_worked) = (batch.behind, true);
+        self.progress.lock().applied = batch.last;
         self.progress.done.notify_all();
         Ok(())
     }
@@ -361,11 +401,12 @@ impl<I: Index> IndexWriter<I> {
         self.proven = self.applied;
         self.bytes_since_proof = 0;
         (self.prove)(self.proven);
-        if self.progress.lock().groups.is_empty() {
-            // Nothing waits: the memory of the tables just written can go, and what may not be asked for again.
-            PartitionId::all().for_each(|partition| self.forget_recent(partition));
-            allocator::give_back();
-        }
         Ok(())
+    }
+
+    fn free_memory(&mut self) {
+        self.has_worked = false;
+        PartitionId::all().for_each(|partition| self.forget_recent(partition));
+        allocator::give_back();
     }
 }

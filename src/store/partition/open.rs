@@ -159,6 +159,7 @@ fn follow<D: Disk, I: Index>(
         applied,
         proven,
         bytes_since_proof: 0,
+        has_worked: false,
     };
     thread::Builder::new().name("index".to_owned()).spawn(move || writer.run())?;
     Ok(())

@@ -9,7 +9,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::base::codec::Blob;
 use crate::base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
-use crate::base::limits::{RECORD_BYTES_MAX, REPLICAS_MAX};
+use crate::base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
+use crate::base::time;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Actor, Dot};
 use crate::proto::kv::key::{IndexKey, Key};
@@ -150,6 +151,21 @@ fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
     confirmed.durable_blocking().unwrap();
     assert_eq!(read(&store, "a").as_deref(), Some("new"));
     assert!(store.update(&place("a"), |_, _| Decision::Confirm(())).unwrap().0.is_none(), "nothing to wait for");
+    store.close();
+}
+
+#[test]
+fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
+    let rig = Rig::new();
+    let store = rig.open(MemoryIndex::default(), true);
+    for round in 0..50 {
+        ["c", "a", "b"].into_iter().for_each(|key| drop(put(&store, key, &round.to_string())));
+    }
+    store.update(&place("b"), |_, _| Decision::Remove(())).unwrap().0.unwrap().durable_blocking().unwrap();
+    store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET).unwrap();
+    let indexed = ["a", "b", "c"].map(|key| store.read_index(&place(key)).unwrap().map(|object| text_of(&object)));
+    assert_eq!(indexed, [Some("49".to_owned()), None, Some("49".to_owned())]);
+    assert_eq!(store.overlay_bytes(), 0);
     store.close();
 }
 
