@@ -35,7 +35,8 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
     let body = Blob(VALUE.to_vec().into());
     let action = Action::Put { content_type: "application/octet-stream".to_owned(), body, ttl_ms: None };
     let (kind, condition, op) = (BucketKind::Lww, Condition::None, OpId(u128::from(node << 32 | counter)));
-    let update = Update { kind, action, basis: Basis::Current, condition, op, keyed: false, op_until_ms: counter + 9 };
+    let op_until_ms = Some(counter + 9);
+    let update = Update { kind, action, basis: Basis::Current, condition, op, keyed: false, op_until_ms };
     let actor = Actor { node: NodeId(node), incarnation: Incarnation(9) };
     let memory = Memory { now_ms: counter, just_begun: false };
     let version = NewVersion { actor, counter, now_ms: counter, behind_ms: 0, above: None, memory };

@@ -27,12 +27,14 @@ pub(in crate::node) struct WriteRequest {
     pub(in crate::node) w: Option<u8>,
     /// By the clock of the cores.
     pub(in crate::node) deadline_ms: u64,
+    /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
+    pub(in crate::node) may_repeat: bool,
 }
 
 impl WriteRequest {
     /// With the whole time that a request may take.
     pub(in crate::node) fn new(place: IndexKey, update: Update, w: Option<u8>) -> Self {
-        Self { place, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET) }
+        Self { place, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
     }
 }
 

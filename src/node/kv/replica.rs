@@ -195,9 +195,9 @@ impl Node {
             return Response::Refused(Why::NotOwner);
         }
         let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
-        let op_until_ms = now_ms() + time::millis(kept);
+        let op_until_ms = Some(now_ms() + time::millis(kept));
         let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
-        let (node, wanted) = (self.clone(), WriteRequest { place, update, w, deadline_ms });
+        let (node, wanted) = (self.clone(), WriteRequest { place, update, w, deadline_ms, may_repeat: true });
         worker::spawn("forwarded write", async move {
             let ended = coordinator::ended(node.coordinate(wanted).await);
             node.say(from, &Notice::Ended { job, ended });

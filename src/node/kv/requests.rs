@@ -157,7 +157,7 @@ impl Node {
         check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len())?;
         let w = options.w;
         let update = self.update_of(bucket, &place, action, options)?;
-        let wanted = WriteRequest::new(place.clone(), update, w);
+        let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
         let deadline_ms = wanted.deadline_ms;
         let Done { context, stamp, acked_by } = self.write(&view, wanted).await?;
         let siblings = match bucket.definition.kind {
@@ -197,12 +197,13 @@ impl Node {
     }
 
     /// Writes here, over the owners, or at one of them.
-    pub(in crate::node) async fn write(&self, view: &View, wanted: WriteRequest) -> Result<Done, NodeError> {
+    pub(in crate::node) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
         let place = &wanted.place;
         let slot = view.slot(place.partition());
         let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
         let me = self.who().node;
-        if self.is_alone(slot) {
+        let stored_here = self.is_alone(slot);
+        if stored_here {
             let begun = self.begin(place, &wanted.update)?;
             if let Some(pending) = begun.pending {
                 pending.durable().await?;
@@ -212,10 +213,12 @@ impl Node {
                 return Ok(Done { context: begun.context, stamp: begun.stamp, acked_by: vec![me] });
             }
         }
-        let stored_here = self.is_alone(slot);
         let written = if !self.is_serving() || !slot.is_owner(me, known.numbers) {
             Box::pin(self.forward(&wanted)).await
         } else {
+            if !wanted.may_repeat && !stored_here {
+                wanted.update.never_repeats();
+            }
             self.coordinate(wanted).await
         };
         match written {
@@ -298,7 +301,7 @@ impl Node {
             }
             None => (self.0.ops.next(), false, OPERATION_BUDGET),
         };
-        let op_until_ms = time::steady_ms().0.saturating_add(time::millis(lives));
+        let op_until_ms = Some(time::steady_ms().0.saturating_add(time::millis(lives)));
         let basis = read.map_or(Basis::Current, |read| Basis::Read(Some(read)));
         Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
     }
@@ -403,7 +406,7 @@ impl Node {
             condition: Condition::None,
             op: self.0.ops.next(),
             keyed: false,
-            op_until_ms: now_ms().saturating_add(time::millis(OPERATION_BUDGET)),
+            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
         };
         let view = self.view();
         let slot = view.slot(place.partition());

@@ -249,8 +249,19 @@ pub struct Update {
     pub op: OpId,
     /// Whether the client named it.
     pub keyed: bool,
-    /// Until when the id is remembered, by the node's steady clock.
-    pub op_until_ms: u64,
+    /// Until when the id is remembered, by the node's steady clock; `None` for not at all.
+    pub op_until_ms: Option<u64>,
+}
+
+impl Update {
+    /// Declares that no node applies this operation a second time, so the object need not remember its random id. The ids
+    /// of a busy key would take as many bytes as a small value, in every message and record. A deletion stays remembered:
+    /// that also delays the purge of its tombstone.
+    pub fn never_repeats(&mut self) {
+        if !self.keyed && self.action != Action::Delete {
+            self.op_until_ms = None;
+        }
+    }
 }
 
 /// The write about to be minted: who, which number, when.

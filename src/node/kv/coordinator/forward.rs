@@ -125,7 +125,7 @@ impl Run<'_> {
     }
 
     fn ask(&self, to: NodeId) {
-        let WriteRequest { place, update, w, deadline_ms } = self.wanted;
+        let WriteRequest { place, update, w, deadline_ms, .. } = self.wanted;
         let forwarded = Forwarded {
             job: self.forwarding.job,
             place: WireKey::from(place),

@@ -81,19 +81,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     context.merge(&read);
     context.add_run(dot);
     let answer = answer_context(&siblings, &context, &read, dot);
-    let ops = remembered(
-        old,
-        update,
-        mint.memory,
-        SeenOp {
-            id: update.op,
-            dot,
-            stamp,
-            digest,
-            until_ms: update.op_until_ms,
-            answer: update.keyed.then(|| answer.clone()),
-        },
-    );
+    let ops = remembered(old, update, mint.memory, seen_op(update, dot, stamp, digest, &answer));
     Outcome::Applied { object: Object { context, siblings, ops }, context: answer, stamp }
 }
 
@@ -106,14 +94,7 @@ pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> 
     let stamp = Stamp::after(mint.now_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
-    let seen = SeenOp {
-        id: update.op,
-        dot,
-        stamp,
-        digest: digest(update),
-        until_ms: update.op_until_ms,
-        answer: update.keyed.then(|| context.clone()),
-    };
+    let seen = seen_op(update, dot, stamp, digest(update), &context);
     let ops = remembered(old, update, mint.memory, seen);
     let siblings = vec![written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms))];
     (Object { context: context.clone(), siblings, ops }, context, stamp)
@@ -190,15 +171,22 @@ fn answer_context(siblings: &[Sibling], all: &Context, read: &Context, dot: Dot)
     read.narrowed(siblings.iter().filter(seen).map(|sibling| sibling.dot))
 }
 
+/// The entry by which an object remembers an operation, if it is to.
+fn seen_op(update: &Update, dot: Dot, stamp: Stamp, digest: u64, answer: &Context) -> Option<SeenOp> {
+    let until_ms = update.op_until_ms?;
+    Some(SeenOp { id: update.op, dot, stamp, digest, until_ms, answer: update.keyed.then(|| answer.clone()) })
+}
+
 /// The operations that are still remembered, with the new one.
-fn remembered(old: &Object, update: &Update, memory: Memory, new: SeenOp) -> Vec<SeenOp> {
+fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>) -> Vec<SeenOp> {
     let fresh = |seen: &&SeenOp| memory.holds(seen);
     let kept = |seen: &&SeenOp| seen.id != update.op && old.ops.iter().filter(fresh).any(|other| other.id == seen.id);
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
     // Random ids are bounded too: under a storm of writes to one key the oldest give way. They only guard against
     // forwards of the last seconds, keyed ones are bounded by a refusal instead.
-    keep_latest(&mut ops, RANDOM_OPS_MAX - 1);
-    ops.push(new);
+    keep_latest(&mut ops, RANDOM_OPS_MAX - usize::from(new.is_some()));
+    ops.reserve_exact(usize::from(new.is_some()));
+    ops.extend(new);
     ops
 }
 

@@ -91,7 +91,10 @@ fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
 /// Forgets the oldest of the operations with random ids, beyond so many. All copies of one go together: what is left of
 /// them would say that the others were never here.
 pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, max: usize) {
-    let mut random: Vec<OpId> = Vec::new();
+    if ops.len() <= max {
+        return;
+    }
+    let mut random: Vec<OpId> = Vec::with_capacity(ops.len());
     for op in ops.iter().rev().filter(|op| op.answer.is_none()) {
         if !random.contains(&op.id) {
             random.push(op.id);

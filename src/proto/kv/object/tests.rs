@@ -19,7 +19,7 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
         condition: Condition::None,
         op: OpId(op),
         keyed: false,
-        op_until_ms: 1_000_000,
+        op_until_ms: Some(1_000_000),
     }
 }
 
@@ -62,6 +62,24 @@ fn writers_that_did_not_read_become_siblings_and_one_that_read_replaces_them() {
     assert_eq!(texts(&applied(Some(&two), &again, mint(1, 3)).0), ["a", "c"], "it replaces its own value only");
     let merged = Update { basis: Basis::Read(Some(two.context.clone())), ..put(Kind::Siblings, "ab", 3) };
     assert_eq!(texts(&applied(Some(&two), &merged, mint(1, 3)).0), ["ab"]);
+}
+
+#[test]
+fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
+    let forwarded = put(Kind::Lww, "forwarded", 1);
+    let mut object = applied(None, &forwarded, mint(1, 1)).0;
+    for counter in 2..100 {
+        let mut update = put(Kind::Lww, "direct", counter.into());
+        update.never_repeats();
+        object = applied(Some(&object), &update, mint(1, counter)).0;
+    }
+    assert_eq!(object.ops.len(), 1);
+    assert!(matches!(apply(Some(&object), &forwarded, mint(1, 100)), Outcome::Duplicate { .. }));
+    let other = put(Kind::Lww, "other", 100);
+    for mut kept in [Update { keyed: true, ..other.clone() }, Update { action: Action::Delete, ..other }] {
+        kept.never_repeats();
+        assert_eq!(applied(Some(&object), &kept, mint(1, 100)).0.ops.len(), 2);
+    }
 }
 
 #[test]

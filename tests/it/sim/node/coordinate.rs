@@ -16,7 +16,7 @@ use crate::proto::kv::causal::{Context, Dot};
 use crate::proto::kv::forward;
 use crate::proto::kv::forward::Forward;
 use crate::proto::kv::object::apply::Outcome;
-use crate::proto::kv::object::{Action, Basis, Condition, NewVersion, Object, Stamp, Update, apply};
+use crate::proto::kv::object::{Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply};
 use crate::proto::kv::quorum::read::Read;
 use crate::proto::kv::quorum::write::Write;
 use crate::proto::kv::quorum::{Quorum, read, write};
@@ -260,7 +260,7 @@ impl Node {
         self.mint(io, reply, wanted, deadline, &view);
     }
 
-    fn update_of(&self, io: &Io, wanted: &Wanted, view: &View) -> Update {
+    fn update_of(&self, io: &Io, wanted: &Wanted, reply: &ReplyTo, view: &View) -> Update {
         let action = if wanted.delete {
             Action::Delete
         } else {
@@ -269,7 +269,7 @@ impl Node {
         let kept = if wanted.keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
         let kept =
             if io.tombstones { tombstones::MEMORY_MS } else { u64::try_from(kept.as_millis()).unwrap_or(u64::MAX) };
-        Update {
+        let mut update = Update {
             kind: view.buckets[io.bucket_of[usize::from(wanted.place)]].kind,
             action,
             basis: if wanted.replaces_all() {
@@ -280,8 +280,12 @@ impl Node {
             condition: Condition::None,
             op: wanted.op,
             keyed: wanted.keyed,
-            op_until_ms: self.steady_ms(io) + kept,
+            op_until_ms: Some(self.steady_ms(io) + kept),
+        };
+        if matches!(reply, ReplyTo::Client { .. }) {
+            update.never_repeats();
         }
+        update
     }
 
     fn next_mint(&self, io: &Io, place: Place) -> NewVersion {
@@ -297,7 +301,7 @@ impl Node {
         let place = wanted.place;
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let old = self.disk.newest.objects[usize::from(place)].clone();
-        let update = self.update_of(io, wanted, view);
+        let update = self.update_of(io, wanted, &reply, view);
         let mint = self.next_mint(io, place);
         let (object, dot, stamp, fresh) = match apply::apply(old.as_deref(), &update, mint) {
             Outcome::Applied { object, stamp, .. } => {
@@ -532,15 +536,14 @@ impl Node {
 
     /// What a device may say it has seen, after its write: what it had seen before and its own write.
     fn context_for_writer(&self, id: u64) -> Context {
-        let Some(Work::Write { core, wanted, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
+        let Some(Work::Write { core, wanted, dot, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
             return Context::new();
         };
         let mut context = wanted.basis.clone().unwrap_or_default();
-        if let Some(seen) = core.object().ops.iter().find(|seen| seen.id == wanted.op) {
-            match &seen.answer {
-                Some(answer) => context.merge(answer),
-                None => context.add(seen.dot),
-            }
+        match core.object().ops.iter().find(|seen| seen.id == wanted.op) {
+            Some(SeenOp { answer: Some(answer), .. }) => context.merge(answer),
+            Some(seen) => context.add(seen.dot),
+            None => context.add(*dot),
         }
         context
     }
@@ -551,7 +554,7 @@ impl Node {
         let mint = self.next_mint(io, place);
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let old = self.disk.newest.objects[usize::from(place)].clone().unwrap_or_default();
-        let update = self.update_of(io, &wanted, &self.view(io));
+        let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
         if is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
             if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                 core.handle(self.id, write::Input::Refused, io.now_ms());
