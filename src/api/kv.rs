@@ -119,6 +119,8 @@ fn raw(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
+    // The gate and the server add theirs: the table would grow on every read.
+    headers.reserve(12);
     if !sibling.coding().is_empty() {
         headers.insert(header::CONTENT_ENCODING, header_value(sibling.coding()));
     }
@@ -176,7 +178,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
     match node.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => Ok(Json(receipt)),
         Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) => {
-            Err(with_siblings(refused.into(), &node, &bucket, &key).await)
+            Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
         }
         Err(error) => Err(error.into()),
     }

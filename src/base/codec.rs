@@ -35,13 +35,19 @@ pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
 
 /// The same for something of about so many bytes, for which memory is then asked once.
 pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_about: usize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(bytes_about);
+    seal_onto(Vec::with_capacity(bytes_about), version, context, value)
+}
+
+/// The same, appended to `bytes`.
+pub fn seal_onto<T: Serialize>(mut bytes: Vec<u8>, version: u8, context: &[u8], value: &T) -> Vec<u8> {
+    let start = bytes.len();
     bytes.push(version);
-    let mut bytes = postcard::to_extend(value, bytes).unwrap_or_else(|error| {
+    // `to_extend` would copy a value byte by byte.
+    let mut bytes = postcard::to_io(value, bytes).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here: a bug of ours, found by that type's first test.
         unreachable!("a stored type must be representable: {error}")
     });
-    let crc = checksum::crc32c(&[context, &bytes]);
+    let crc = checksum::crc32c(&[context, bytes.get(start..).unwrap_or_default()]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
@@ -139,7 +145,12 @@ pub fn from_base64(text: &str) -> Option<Vec<u8>> {
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let digit = |nibble: u8| char::from_digit(u32::from(nibble), 16).unwrap_or('0');
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        text.push(digit(byte >> 4));
+        text.push(digit(byte & 15));
+    }
+    text
 }
 
 /// Reverses [`hex`] for exactly `N` bytes; `None` for anything that it would not have produced.

@@ -80,6 +80,7 @@ where
             say(stream, response, &mut answer).await
         });
         let is_last = tokio::select! {
+            biased;
             is_last = answering => is_last,
             how = &mut overstayed => return how.into(),
         };

@@ -10,7 +10,7 @@ use httparse::EMPTY_HEADER;
 
 /// How one begins.
 const BEGINS: [&[u8]; 3] = [b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/"];
-const HEAD_ENDS: &[u8] = b"\r\n\r\n";
+const HEAD_ENDS: &[u8; 4] = b"\r\n\r\n";
 /// Fields of a head: more than devices send.
 const FIELDS_MAX: usize = 24;
 
@@ -19,7 +19,7 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
     if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
         return None;
     }
-    let head_bytes = came.windows(HEAD_ENDS.len()).position(|four| four == HEAD_ENDS)? + HEAD_ENDS.len();
+    let head_bytes = came.array_windows().position(|four| four == HEAD_ENDS)? + HEAD_ENDS.len();
     let head = Bytes::copy_from_slice(came.get(..head_bytes)?);
     let (mut request, body_bytes) = read(&head)?;
     let body = came.get(head_bytes..)?.get(..body_bytes)?;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::base::id::{Incarnation, PartitionId};
@@ -168,7 +169,7 @@ struct Entry {
 
 #[derive(Default)]
 struct Partition {
-    overlay: HashMap<IndexKey, Vec<Entry>>,
+    overlay: HashMap<IndexKey, SmallVec<[Entry; 1]>>,
     recent: Recent,
     /// How often the index came to hold something else.
     applied: u64,
@@ -354,9 +355,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             Decision::Store(object, answer) => (Some(object), answer),
             Decision::Remove(answer) => (None, answer),
         };
-        let record = object
-            .as_ref()
-            .map_or_else(|| record::encode_removal(place), |object| record::encode(place, &object.encode(place)));
+        let record =
+            object.as_ref().map_or_else(|| record::encode_removal(place), |object| record::encode(place, object));
         let bytes = record.len();
         if bytes > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: bytes });
@@ -479,7 +479,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
 /// The newest version in memory that is not above `limit`; a place that is given up holds nothing.
 fn newest(partition: &Partition, place: &IndexKey, limit: Sequence) -> Option<Option<Arc<Object>>> {
-    let entries = partition.overlay.get(place).map_or(&[][..], Vec::as_slice);
+    let entries = partition.overlay.get(place).map_or(&[][..], SmallVec::as_slice);
     let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
     found.or_else(|| partition.recent.get(place).map(Some))
 }

@@ -173,7 +173,7 @@ impl Wire for Lanes {
         &self,
         to: NodeId,
         lane: view::Lane,
-        body: Vec<u8>,
+        body: &[u8],
         within: Duration,
     ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
         let Some(peers) = &self.peers else { return Box::pin(std::future::ready(Err(NotAnswered::NotSent))) };
@@ -181,7 +181,7 @@ impl Wire for Lanes {
             view::Lane::Requests => wire::Lane::Requests,
             view::Lane::Bulk => wire::Lane::Bulk,
         };
-        let answer = peers.call(to, lane, &body, within);
+        let answer = peers.call(to, lane, body, within);
         Box::pin(async move {
             answer.await.map_err(|error| match error {
                 CallError::NotSent(_) | CallError::Busy => NotAnswered::NotSent,

@@ -53,7 +53,7 @@ pub enum Lane {
 /// The way to other nodes.
 pub trait Wire: Send + Sync + 'static {
     /// Asks a node; the answer comes within the time, or not at all.
-    fn ask(&self, to: NodeId, lane: Lane, body: Vec<u8>, within: Duration) -> Waiting<Result<Vec<u8>, NotAnswered>>;
+    fn ask(&self, to: NodeId, lane: Lane, body: &[u8], within: Duration) -> Waiting<Result<Vec<u8>, NotAnswered>>;
     /// Tells a node something, as well as can be.
     fn say(&self, to: NodeId, body: Vec<u8>);
 
@@ -255,13 +255,13 @@ impl Node {
         &self,
         to: NodeId,
         lane: Lane,
-        body: Vec<u8>,
+        body: impl AsRef<[u8]>,
         within: Duration,
     ) -> Waiting<Result<ResponseFrame, NotAnswered>> {
         let Some(wire) = self.0.cluster.wire.get() else {
             return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
         };
-        let answer = wire.ask(to, lane, body, within);
+        let answer = wire.ask(to, lane, body.as_ref(), within);
         let node = self.clone();
         Box::pin(async move {
             match answer.await {

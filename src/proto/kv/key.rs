@@ -4,6 +4,8 @@
 //! index key = [partition: u8][bucket: u32 big-endian][key: 1 to 1024 bytes]
 //! ```
 
+use smallvec::SmallVec;
+
 use crate::base::id::{BucketId, PartitionId};
 use crate::base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 use crate::proto::cluster::ring;
@@ -70,8 +72,15 @@ pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
 }
 
 /// The key under which the index files an object: its own partition first, so that a partition is one range.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct IndexKey(Vec<u8>);
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IndexKey(SmallVec<[u8; 32]>);
+
+impl Clone for IndexKey {
+    /// The derived one would copy byte by byte.
+    fn clone(&self) -> Self {
+        Self(SmallVec::from_slice(&self.0))
+    }
+}
 
 /// Bytes before the user's key in an [`IndexKey`].
 pub const INDEX_KEY_PREFIX_BYTES: usize = 5;
@@ -86,7 +95,7 @@ impl IndexKey {
     /// A place within one partition, for ranges; `key` may be empty.
     #[must_use]
     pub fn in_partition(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Self {
-        let mut bytes = Vec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
+        let mut bytes = SmallVec::with_capacity(INDEX_KEY_PREFIX_BYTES + key.len());
         bytes.push(partition.0);
         bytes.extend_from_slice(&bucket.0.to_be_bytes());
         bytes.extend_from_slice(key);
@@ -103,14 +112,14 @@ impl IndexKey {
         let [partition, b0, b1, b2, b3] = *prefix;
         let bucket = BucketId(u32::from_be_bytes([b0, b1, b2, b3]));
         let fits = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
-        (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(bytes.to_vec()))
+        (fits && ring::partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from_slice(bytes)))
     }
 
     /// Takes bytes of one of our own records, which are checked already: hashing them again would cost as much as
     /// everything else that is done with them.
     #[must_use]
     pub fn of_record(bytes: &[u8]) -> Self {
-        Self(bytes.to_vec())
+        Self(SmallVec::from_slice(bytes))
     }
 
     /// The bytes.

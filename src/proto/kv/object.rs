@@ -147,7 +147,7 @@ impl Object {
             bytes.extend_from_slice(&dot.actor.incarnation.0.to_le_bytes());
             bytes.extend_from_slice(&dot.counter.to_le_bytes());
         }
-        format!("\"{}\"", codec::hex(&checksum::sha256_16(&[&bytes])))
+        ["\"", &codec::hex(&checksum::sha256_16(&[&bytes])), "\""].concat()
     }
 
     /// Carries what is remembered for a while from the steady clock of the node that sent this to the own one.
@@ -179,7 +179,13 @@ impl Object {
     /// Bytes on disk, sealed for its place.
     #[must_use]
     pub fn encode(&self, place: &IndexKey) -> Vec<u8> {
-        codec::seal_about(VERSION, place.as_bytes(), self, self.bytes_about())
+        self.encode_onto(Vec::with_capacity(self.bytes_about()), place)
+    }
+
+    /// The same, appended to `bytes`.
+    #[must_use]
+    pub fn encode_onto(&self, bytes: Vec<u8>, place: &IndexKey) -> Vec<u8> {
+        codec::seal_onto(bytes, VERSION, place.as_bytes(), self)
     }
 
     /// Bytes that it takes in memory and on disk, about; rather too many.

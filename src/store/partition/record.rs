@@ -9,6 +9,7 @@
 
 use crate::base::id::Incarnation;
 use crate::proto::kv::key::IndexKey;
+use crate::proto::kv::object::Object;
 
 const OBJECT: u8 = 1;
 const INCARNATION: u8 = 2;
@@ -45,15 +46,14 @@ impl Record<'_> {
 
 /// The record of an object.
 #[must_use]
-pub fn encode(place: &IndexKey, object: &[u8]) -> Vec<u8> {
-    let place = place.as_bytes();
+pub fn encode(key: &IndexKey, object: &Object) -> Vec<u8> {
+    let place = key.as_bytes();
     let len = u16::try_from(place.len()).unwrap_or_else(|_| unreachable!("a place has at most 1029 bytes"));
-    let mut record = Vec::with_capacity(3 + place.len() + object.len());
+    let mut record = Vec::with_capacity(3 + place.len() + object.bytes_about());
     record.push(OBJECT);
     record.extend_from_slice(&len.to_le_bytes());
     record.extend_from_slice(place);
-    record.extend_from_slice(object);
-    record
+    object.encode_onto(record, key)
 }
 
 /// The record of a new life.

@@ -169,6 +169,7 @@ impl Run {
 
     async fn wait(&mut self, until_ms: u64) {
         tokio::select! {
+            biased;
             Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
                 OwnerAnswer::Owner(from, input) => self.core.handle(from, input, now_ms()),
                 OwnerAnswer::Stale(from, view) => {

@@ -200,6 +200,8 @@ impl Run {
             while let Some(effect) = self.core.poll_effect() {
                 self.perform(effect);
             }
+            // Freed now, its memory is still in the processor's cache for the next write.
+            self.sent = None;
             let Some(until_ms) = self.core.poll_timeout() else { break };
             self.wait(&mut moved, until_ms).await;
         }
@@ -207,6 +209,7 @@ impl Run {
 
     async fn wait(&mut self, moved: &mut watch::Receiver<u64>, until_ms: u64) {
         tokio::select! {
+            biased;
             Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
                 OwnerAnswer::Own(input) => self.take(self.node.who().node, self.epoch(), input),
                 OwnerAnswer::Owner(from, epoch, input) => self.take(from, epoch, input),
@@ -272,18 +275,17 @@ impl Run {
     }
 
     fn send(&mut self, to: NodeId, object: &Object, round: u32) {
-        let body = match &self.sent {
-            Some((sent, body)) if *sent == round => body.clone(),
+        let body = match self.sent.take() {
+            Some((sent, body)) if sent == round => body,
             _ => {
                 let place = &self.wanted.place;
                 let ask = Request::Merge { place: WireKey::from(place), object: Sealed::of(place, object), round };
                 let left_ms = self.wanted.deadline_ms.saturating_sub(now_ms());
-                let body = self.node.question_at(&self.view, place.partition(), self.floor, left_ms, ask);
-                self.sent = Some((round, body.clone()));
-                body
+                self.node.question_at(&self.view, place.partition(), self.floor, left_ms, ask)
             }
         };
-        let answer = self.node.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let answer = self.node.ask(to, Lane::Requests, &body, ANSWER_BUDGET);
+        self.sent = Some((round, body));
         let epoch = self.epoch();
         self.waits.push(Box::pin(async move {
             let input = match answer.await {

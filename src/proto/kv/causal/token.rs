@@ -27,7 +27,9 @@ const NOTHING_READ: &str = "none";
 /// The text of a context for the key at `place`.
 #[must_use]
 pub fn encode(secret: &Redacted<HmacKey>, place: &IndexKey, context: &Context) -> String {
-    let mut bytes = postcard::to_extend(context, vec![VERSION]).unwrap_or_default();
+    let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
+    bytes.push(VERSION);
+    let mut bytes = postcard::to_io(context, bytes).unwrap_or_default();
     let mac = secret.reveal().mac_16(&[place.as_bytes(), &bytes]);
     bytes.extend_from_slice(&mac);
     codec::base64url(&bytes)
