@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use crate::allocator;
 use crate::api::routes;
 use crate::base::exit::Exit;
-use crate::base::flight::{PanicSaid, Stage};
+use crate::base::flight::{PanicRecord, Stage};
 use crate::base::limits::{RUNTIME_BEAT, TIMELINE_STOP};
 use crate::base::{exit, file_size, flight, memory, pulse, time};
 use crate::cli::bundle::BundleCommand;
@@ -32,7 +32,7 @@ use crate::node::diagnostics::logs::Logs;
 use crate::node::diagnostics::mail::MailOptions;
 use crate::node::diagnostics::support::Support;
 use crate::node::diagnostics::{rescue as node_rescue, supervisor};
-use crate::node::open::{BirthError, NodeOptions, OpenNode};
+use crate::node::open::{NodeOpenError, NodeOptions, OpenNode};
 use crate::node::update::download::Vendor;
 use crate::node::update::{UpdateOptions, keeper};
 use crate::node::{Node, open, worker};
@@ -319,7 +319,7 @@ fn join_token(place: &RunArguments, config: &Config) -> Result<Option<JoinToken>
 }
 
 /// Why a node does not open, and what to do. A torn copy was made while its node ran.
-fn no_start(error: &BirthError, is_torn: bool) -> Failure {
+fn no_start(error: &NodeOpenError, is_torn: bool) -> Failure {
     let exit = error.exit();
     let is_damaged = exit == Exit::BadData && !error.is_of_a_copy();
     let hint = match (is_damaged, is_torn) {
@@ -356,7 +356,7 @@ async fn serve(
     place: &RunArguments,
     config: &Config,
     logs: &Logs,
-    panics: mpsc::Receiver<PanicSaid>,
+    panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
     pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
     worker::spawn("beat", beat());

@@ -21,7 +21,7 @@ use crate::node::access::certificate::Authority;
 use crate::node::access::refusals::Refusals;
 use crate::node::access::session::SignIns;
 use crate::node::cluster::clock::WallClock;
-use crate::node::cluster::durability::Stand;
+use crate::node::cluster::durability::DurabilityState;
 use crate::node::cluster::handoff::Pace;
 use crate::node::cluster::hints::Hints;
 use crate::node::cluster::links::Reach;
@@ -30,7 +30,7 @@ use crate::node::cluster::repair::Repair;
 use crate::node::cluster::view::{EndedBy, View, Wire};
 use crate::node::diagnostics::activity;
 use crate::node::diagnostics::alarms::Alarms;
-use crate::node::diagnostics::blackbox::{Boxes, last_minutes};
+use crate::node::diagnostics::blackbox::{BlackBoxes, last_minutes};
 use crate::node::diagnostics::bundle::Bundles;
 use crate::node::diagnostics::crashes::last_words::Ends;
 use crate::node::diagnostics::events::Events;
@@ -51,7 +51,7 @@ use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
 use crate::node::kv::requests::OpIds;
-use crate::node::settings::{ReloadWish, Settings};
+use crate::node::settings::{ReloadRequest, Settings};
 use crate::node::tasks::Dispatchers;
 use crate::node::update::Updates;
 use crate::proto::control::State;
@@ -106,8 +106,8 @@ struct Inner {
     /// Set where another node says that this one was removed from the cluster.
     cast_out: OnceLock<String>,
     doorman: SignIns,
-    insides: inside::Watched,
-    activity: activity::Watched,
+    insides: inside::InsideCache,
+    activity: activity::ActivityCache,
     refusals: Refusals,
     askers: Counted,
     started: Instant,
@@ -126,11 +126,11 @@ struct Inner {
     files: Mutex<Files>,
     disk_reserve: AtomicU64,
     settings: RwLock<Arc<Settings>>,
-    reloads: OnceLock<mpsc::Sender<ReloadWish>>,
+    reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
     ends: Ends,
     logs: OnceLock<Logs>,
-    boxes: Boxes,
-    lasts: last_minutes::Watched,
+    boxes: BlackBoxes,
+    lasts: last_minutes::LastMinutesCache,
 }
 
 /// How each of the others was seen, latest last.
@@ -144,7 +144,7 @@ struct Cluster {
     /// Held while the marks are written. Writers that waited on threads would take one for each partition.
     marks_turn: tokio::sync::Mutex<()>,
     /// Whether it has what it said it had, and what it remembers of the others.
-    stand: Stand,
+    stand: DurabilityState,
     hints: Hints,
     view: RwLock<Arc<View>>,
     moved: watch::Sender<u64>,
@@ -180,7 +180,7 @@ struct Cluster {
 
 impl Cluster {
     /// Of a node whose control state is this.
-    fn new(marks: MarksFile, stand: Stand, index: u64, state: Arc<State>, first_job: u64) -> Self {
+    fn new(marks: MarksFile, stand: DurabilityState, index: u64, state: Arc<State>, first_job: u64) -> Self {
         let hints = Hints::new(&marks);
         Self {
             wire: OnceLock::new(),

@@ -10,7 +10,7 @@ use crate::http::problem::Problem;
 use crate::http::{body, path, query};
 use crate::node::Node;
 use crate::node::access::Caller;
-use crate::node::kv::buckets::BucketWish;
+use crate::node::kv::buckets::BucketOptions;
 use crate::proto::control::Bucket;
 use crate::proto::kv::bucket::{Class, Kind};
 
@@ -87,14 +87,14 @@ pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     wish(body::from_json(bytes)?).map(|_wish| ())
 }
 
-fn wish(document: Document) -> Result<BucketWish, Problem> {
+fn wish(document: Document) -> Result<BucketOptions, Problem> {
     let kind = document.kind.as_deref().map(parse_kind).transpose()?;
     let ttl_ms = match document.ttl {
         None => None,
         Some(None) => Some(None),
         Some(Some(ttl)) => Some(Some(query::ttl_ms("ttl", &ttl)?)),
     };
-    Ok(BucketWish { kind, n: document.n, r: document.r, w: document.w, ttl_ms, class: document.class })
+    Ok(BucketOptions { kind, n: document.n, r: document.r, w: document.w, ttl_ms, class: document.class })
 }
 
 fn parse_kind(kind: &str) -> Result<Kind, Problem> {

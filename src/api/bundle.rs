@@ -12,19 +12,19 @@ use crate::http::query::Query;
 use crate::http::{body, path};
 use crate::node::Node;
 use crate::node::access::Caller;
-use crate::node::diagnostics::bundle::{Bundle, BundleView, BundleWish};
+use crate::node::diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-struct WishDocument {
+struct OptionsDocument {
     small: bool,
     hide_names: bool,
 }
 
 /// What a body asks for, where no node runs that could read it.
-pub(super) fn wish(body: &[u8]) -> Result<BundleWish, Problem> {
-    let WishDocument { small, hide_names } = body::from_json(if body.is_empty() { b"{}" } else { body })?;
-    Ok(BundleWish { small, hide_names })
+pub(super) fn wish(body: &[u8]) -> Result<BundleOptions, Problem> {
+    let OptionsDocument { small, hide_names } = body::from_json(if body.is_empty() { b"{}" } else { body })?;
+    Ok(BundleOptions { small, hide_names })
 }
 
 /// `POST /v1/debug/bundle`.
@@ -34,8 +34,8 @@ pub async fn make(
     request: Request,
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
     let (parts, body) = request.into_parts();
-    let WishDocument { small, hide_names } = body::document(&node, &parts.headers, body).await?;
-    let bundle = node.make_bundle(&caller, BundleWish { small, hide_names }).await?;
+    let OptionsDocument { small, hide_names } = body::document(&node, &parts.headers, body).await?;
+    let bundle = node.make_bundle(&caller, BundleOptions { small, hide_names }).await?;
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 

@@ -18,7 +18,7 @@ use crate::http::query::Query;
 use crate::http::{body, path, query};
 use crate::node::Node;
 use crate::node::access::Caller;
-use crate::node::cluster::locate::Whereabouts;
+use crate::node::cluster::locate::KeyLocation;
 use crate::node::cluster::plan::{PartView, PlansView, Removal};
 use crate::node::cluster::repair::view::Convergence;
 use crate::node::cluster::ring::RingView;
@@ -235,7 +235,7 @@ pub async fn commit_plan(
 }
 
 /// `GET /v1/where/{bucket}/{key}`.
-pub async fn whereabouts(State(node): State<Node>, uri: Uri) -> Result<Json<Whereabouts>, Problem> {
+pub async fn whereabouts(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
     let (bucket, key) = path::bucket_and_key_of_where(uri.path())?;
     Query::parse(&uri, &[])?;
     Ok(Json(node.whereabouts(&bucket, &key).await?))

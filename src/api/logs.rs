@@ -137,7 +137,7 @@ pub async fn set_level(
     let refused = node.set_level(&caller, on, &document.target, level, for_ms).await;
     let refused = refused.map_err(|error| match error {
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
-        LevelOrderError::Door(error) => error.into(),
+        LevelOrderError::Node(error) => error.into(),
     })?;
     let refused: Vec<Value> =
         refused.into_iter().map(|(node, reason)| json!({ "node": node, "reason": reason })).collect();

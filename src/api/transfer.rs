@@ -15,7 +15,7 @@ use crate::node::Node;
 use crate::node::access::Caller;
 use crate::node::diagnostics::drill;
 use crate::node::kv::export::Form;
-use crate::node::kv::export::table::Dress;
+use crate::node::kv::export::table::CsvStyle;
 use crate::node::kv::import::ImportOptions;
 use crate::node::kv::import::rows::{Format, Shape};
 use crate::node::kv::import::text::Encoding;
@@ -130,8 +130,8 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     };
     let separator = separator(&query)?.unwrap_or(b',');
     let form = match format(&query)? {
-        Some(Format::Csv) => Form::Csv(Dress { separator, for_spreadsheet }),
-        None if for_spreadsheet => Form::Csv(Dress { separator, for_spreadsheet }),
+        Some(Format::Csv) => Form::Csv(CsvStyle { separator, for_spreadsheet }),
+        None if for_spreadsheet => Form::Csv(CsvStyle { separator, for_spreadsheet }),
         Some(Format::Ndjson) | None => Form::Ndjson,
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();

@@ -16,8 +16,8 @@ use crate::http::tls::Tls;
 use crate::node::Node;
 use crate::node::access::Caller;
 use crate::node::access::certificate;
-use crate::node::access::certificate::{CertificateView, Files, Shown, Wanted};
-use crate::node::settings::{ConfigEntry, ReloadWish, Reloaded, Settings};
+use crate::node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
+use crate::node::settings::{ConfigEntry, ReloadRequest, Reloaded, Settings};
 
 /// Changes what is logged.
 pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;
@@ -67,7 +67,7 @@ impl Live {
     }
 
     /// Hears signals and wishes, and looks at the certificate, for ever.
-    pub async fn watch(mut self, mut hangup: unix::Signal, mut wishes: mpsc::Receiver<ReloadWish>) {
+    pub async fn watch(mut self, mut hangup: unix::Signal, mut wishes: mpsc::Receiver<ReloadRequest>) {
         let mut every = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut trouble = None;
@@ -139,10 +139,10 @@ impl Live {
     }
 
     /// The certificate by this configuration, checked; files that are named are checked also where nothing speaks HTTPS.
-    fn certificate_for(&self, config: &Config) -> Result<Option<Shown>, String> {
+    fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
         let files = config.tls_files().map_err(|error| error.to_string())?;
         let files = files.map(|(certificate, key)| Files { certificate, key });
-        let wanted = Wanted { files, names: config.names(), listen: config.listen() };
+        let wanted = CertificateOptions { files, names: config.names(), listen: config.listen() };
         let speaks_tls = wanted.listen.iter().any(|listen| listen.tls);
         if !speaks_tls && wanted.files.is_none() {
             return Ok(None);
@@ -160,7 +160,7 @@ impl Live {
     }
 
     /// A full disk or a lost key of the authority must not keep a node with a valid certificate from starting, nor a date.
-    fn certificate_of_before(&self, reason: String) -> Result<Option<Shown>, String> {
+    fn certificate_of_before(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
         if let Some((certificate, key)) = self.in_force.tls_files().map_err(|_unclear| reason.clone())? {
             let shown =
                 certificate::customers_of_any_date(&Files { certificate, key }).map_err(|_unfit| reason.clone())?;
@@ -173,7 +173,7 @@ impl Live {
     }
 
     /// Shows it; whether it is another one.
-    fn show(&mut self, shown: Option<Shown>) -> Result<bool, String> {
+    fn show(&mut self, shown: Option<ServerCertificate>) -> Result<bool, String> {
         let (Some(tls), Some(shown)) = (&self.tls, shown) else { return Ok(false) };
         // The whole chain counts: an intermediate that was missing may have been added.
         if self.chain == shown.certified.cert {

@@ -108,7 +108,7 @@ impl Slot {
 
 /// Who the worker is.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct WhoNoted {
+pub struct WorkerIdentity {
     pub node: u64,
     /// Its name for people.
     pub name: String,
@@ -118,7 +118,7 @@ pub struct WhoNoted {
 
 /// What a panic said.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct PanicSaid {
+pub struct PanicRecord {
     /// Wall milliseconds.
     pub at_ms: u64,
     /// Its number in this process, from 1.
@@ -147,7 +147,7 @@ pub struct Beats {
 
 /// Work of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Doing {
+pub struct WorkInProgress {
     pub what: String,
     /// Begun and not ended.
     pub running: u64,
@@ -158,15 +158,15 @@ pub struct Doing {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CrashContext {
     /// Who it was, where it came so far.
-    pub who: Option<WhoNoted>,
+    pub who: Option<WorkerIdentity>,
     pub members: Vec<String>,
     /// Its last lines, oldest first.
     pub log: Vec<String>,
     /// Its last events, oldest first.
     pub events: Vec<String>,
-    pub doing: Vec<Doing>,
+    pub doing: Vec<WorkInProgress>,
     /// The last panic, where there was one,
-    pub panic: Option<PanicSaid>,
+    pub panic: Option<PanicRecord>,
     /// and the number of the last one that the worker has taken care of itself.
     pub told: u64,
 }
@@ -244,9 +244,9 @@ impl CrashBuffer {
     /// All that it tells. What is torn or not ours is left out.
     #[must_use]
     pub fn story(&self) -> CrashContext {
-        let who: Option<WhoNoted> = self.slot(Slot::Who);
+        let who: Option<WorkerIdentity> = self.slot(Slot::Who);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
-        let doing = names.into_iter().take(WORK_KINDS).enumerate().map(|(at, what)| Doing {
+        let doing = names.into_iter().take(WORK_KINDS).enumerate().map(|(at, what)| WorkInProgress {
             what,
             running: self.word(word::RUNNING + at),
             done: self.word(word::DONE + at),
@@ -389,7 +389,7 @@ pub fn note_event(line: &[u8]) {
 }
 
 /// Notes who this process is.
-pub fn note_who(who: &WhoNoted) {
+pub fn note_who(who: &WorkerIdentity) {
     if let Some(board) = BOARD.get() {
         board.slot(Slot::Who, who);
     }
@@ -409,7 +409,7 @@ pub fn note_members(members: &[String]) {
 }
 
 /// Notes what a panic says.
-pub fn note_panic(said: &PanicSaid) {
+pub fn note_panic(said: &PanicRecord) {
     if let Some(board) = BOARD.get() {
         board.slot(Slot::Panic, said);
     }
@@ -449,7 +449,7 @@ impl Drop for Work {
     }
 }
 
-impl PanicSaid {
+impl PanicRecord {
     /// Cuts what is too long for a deck.
     #[must_use]
     pub fn bounded(self) -> Self {
@@ -476,7 +476,7 @@ pub fn cut(mut text: String, max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Beats, Board, CONTEXT, CrashBuffer, PanicSaid, Slot, Stage, VERSION, WhoNoted, make, word};
+    use super::{Beats, Board, CONTEXT, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make, word};
     use crate::base::limits::{CRASH_BACKTRACE_BYTES, DECK_LOG_BYTES};
     use crate::base::{codec, memory};
 
@@ -497,7 +497,7 @@ mod tests {
         assert_eq!((deck.beats(), deck.stage()), (Beats::default(), Stage::Begun));
         board.words[word::PROCESS_BEAT].store(7, super::Ordering::Relaxed);
         board.words[word::STAGE].store(Stage::Holds.number(), super::Ordering::Relaxed);
-        let who = WhoNoted { node: 3, name: "n3".to_owned(), work: vec!["get".to_owned(), "put".to_owned()] };
+        let who = WorkerIdentity { node: 3, name: "n3".to_owned(), work: vec!["get".to_owned(), "put".to_owned()] };
         board.slot(Slot::Who, &who);
         board.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
         line(&board, b"one");
@@ -523,7 +523,7 @@ mod tests {
     fn a_panic_of_any_length_fits_and_a_torn_one_is_left_out() {
         let (deck, board) = pair();
         let long = "é".repeat(CRASH_BACKTRACE_BYTES);
-        let said = PanicSaid {
+        let said = PanicRecord {
             at_ms: 1,
             number: 1,
             message: long.clone(),

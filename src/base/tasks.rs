@@ -69,7 +69,7 @@ pub struct Failure {
 
 /// What is known of one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Looked {
+pub struct TaskStats {
     pub name: &'static str,
     /// What becomes of one that fails.
     pub kind: Kind,
@@ -217,12 +217,12 @@ pub fn running() -> usize {
 
 /// What is known of all of them, in the order of their names.
 #[must_use]
-pub fn look() -> Vec<Looked> {
+pub fn look() -> Vec<TaskStats> {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
     let looked = |(name, kindred): (&&'static str, &Arc<TaskGroup>)| {
         let last = kindred.last.lock().unwrap_or_else(PoisonError::into_inner);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Looked {
+        TaskStats {
             name,
             kind: kindred.kind,
             running: kindred.running.load(Ordering::Relaxed),

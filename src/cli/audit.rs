@@ -11,7 +11,7 @@ use crate::base::exit::Exit;
 use crate::cli::client::Client;
 use crate::cli::output;
 use crate::cli::output::{Done, Failure};
-use crate::proto::access::audit::{Chain, Shown};
+use crate::proto::access::audit::{Chain, EntryDocument};
 use crate::proto::diagnostics::logline::text;
 
 /// Between two questions for new entries.
@@ -40,7 +40,7 @@ struct AuditPosition {
 #[derive(Deserialize)]
 struct Page {
     anchor: AuditPosition,
-    entries: Vec<Shown>,
+    entries: Vec<EntryDocument>,
     head: AuditPosition,
     next: Option<u64>,
 }
@@ -78,7 +78,7 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
 
 impl Walk {
     /// All entries from here to the head, every one checked against the one before.
-    async fn on(&mut self, client: &Client) -> Result<Vec<Shown>, Failure> {
+    async fn on(&mut self, client: &Client) -> Result<Vec<EntryDocument>, Failure> {
         let mut all = Vec::new();
         loop {
             let page: Value = client.ask(Method::GET, &self.path()).await?;
@@ -148,7 +148,7 @@ impl Walk {
     }
 }
 
-fn print(entries: &[Shown], as_json: bool) {
+fn print(entries: &[EntryDocument], as_json: bool) {
     for entry in entries {
         if as_json {
             output::line(serde_json::to_string(entry).unwrap_or_default());

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::base::id::NodeId;
 use crate::console::show::Prose;
-use crate::node::diagnostics::alarms::ToldBy;
+use crate::node::diagnostics::alarms::ReportedAlarm;
 use crate::proto::diagnostics::alarm::Alarm;
 use crate::proto::diagnostics::alarm::code::{Code, Severity};
 
@@ -104,7 +104,7 @@ pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
 
 /// The alarms of all machines.
 #[must_use]
-pub fn of_all(told: &[ToldBy], names: &Names) -> Vec<AlarmView> {
+pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
     views(&told.iter().map(|told| Part::of_document(&told.alarm)).collect::<Vec<_>>(), names)
 }
 

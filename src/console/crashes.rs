@@ -11,7 +11,7 @@ use crate::http::problem::Problem;
 use crate::http::query::Query;
 use crate::http::{crashes, path};
 use crate::node::Node;
-use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, Unheard};
+use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use crate::proto::diagnostics::crash::{Kind, Report};
 use crate::proto::diagnostics::logline::text;
 
@@ -44,10 +44,10 @@ pub struct Live {
 /// Reports that fit, and what was looked for.
 #[derive(Default)]
 pub(super) struct View {
-    pub(super) asked: Asked,
+    pub(super) asked: FilterForm,
     pub(super) groups: Vec<Group>,
     pub(super) more: usize,
-    pub(super) unheard: Vec<Unheard>,
+    pub(super) unheard: Vec<SilentNode>,
     pub(super) damaged: Vec<String>,
     /// Why nothing is shown; empty where it is.
     pub(super) refused: String,
@@ -63,7 +63,7 @@ struct One {
 
 /// What is looked for, as it was given.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct Asked([String; 6]);
+pub struct FilterForm([String; 6]);
 
 /// Reports of one cause, the newest first.
 pub(super) struct Group {
@@ -106,7 +106,7 @@ impl View {
         query: &Query,
         find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
-        let asked = Asked::of(query)?;
+        let asked = FilterForm::of(query)?;
         let found = match crashes::read(query) {
             Ok(meant) => find(meant).await?,
             // What was typed into the form is said on the page.
@@ -141,7 +141,7 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
     parts.into_iter().filter(|(_, lines)| !lines.is_empty()).map(|(name, lines)| (name, lines.clone())).collect()
 }
 
-impl Asked {
+impl FilterForm {
     fn of(query: &Query) -> Result<Self, Problem> {
         let mut asked = Self::default();
         for (name, slot) in crashes::PARAMETERS.into_iter().zip(&mut asked.0) {

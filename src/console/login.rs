@@ -116,7 +116,7 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let session = node.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),
-        SignInError::Wrong | SignInError::WrongCurrent | SignInError::TooMany { .. } | SignInError::Door(_) => {
+        SignInError::Wrong | SignInError::WrongCurrent | SignInError::TooMany { .. } | SignInError::Node(_) => {
             error.into()
         }
     })?;

@@ -40,7 +40,7 @@ pub struct Live {
 }
 
 struct View {
-    given: Given,
+    given: FilterForm,
     nodes: Vec<(String, String)>,
     rows: Vec<Row>,
     silent: Vec<SilentView>,
@@ -55,9 +55,9 @@ struct View {
 
 /// The filters, as they were given.
 #[derive(Default)]
-pub struct Given([String; 7]);
+pub struct FilterForm([String; 7]);
 
-impl Given {
+impl FilterForm {
     pub(super) fn of(query: &Query) -> Result<Self, Problem> {
         let mut given = Self::default();
         for (name, slot) in FILTERS.into_iter().zip(&mut given.0) {
@@ -132,7 +132,7 @@ pub(super) fn row(line: LineView) -> Row {
 
 /// Reads what is asked for and asks all machines.
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
-    let given = Given::of(query)?;
+    let given = FilterForm::of(query)?;
     let state = node.state();
     let nodes = state.members.iter().map(|(id, member)| (id.to_string(), member.name.clone())).collect();
     let before = query.text("before")?.unwrap_or_default().to_owned();

@@ -19,9 +19,9 @@ use crate::http::problem::Problem;
 use crate::http::query;
 use crate::http::query::Query;
 use crate::node::Node;
-use crate::node::cluster::locate::Whereabouts;
+use crate::node::cluster::locate::KeyLocation;
 use crate::node::cluster::plan::{Margins, PlansView};
-use crate::node::cluster::ring::{PartitionView, RingView, ShareView, StandingCounts, TransferView};
+use crate::node::cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
 use crate::node::error::NodeError;
 use crate::proto::access::scope::Need;
 use crate::proto::control::members::LayoutCommit;
@@ -88,7 +88,7 @@ impl Choice {
 struct Ring {
     page: Page,
     view: View,
-    asked: Asked,
+    asked: KeyLookup,
     what_if: WhatIf,
     wrong: String,
     done: &'static str,
@@ -109,10 +109,10 @@ pub fn where_url(bucket: &str, key: &[u8]) -> String {
 
 /// A key that somebody looks for.
 #[derive(Default)]
-struct Asked {
+struct KeyLookup {
     bucket: String,
     key: String,
-    found: Option<Whereabouts>,
+    found: Option<KeyLocation>,
     /// Its page, for whoever may see values.
     key_url: Option<String>,
     wrong: String,
@@ -125,7 +125,7 @@ struct View {
     kind: &'static str,
     sentence: String,
     /// Whole, below, lost, of the buckets for which they stand worst.
-    counts: StandingCounts,
+    counts: HealthCounts,
     shares: Vec<(ShareView, Look)>,
     more_shares: usize,
     chosen: Option<Chosen>,
@@ -160,7 +160,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
     let drawing = draw::draw(&ring, &names, chosen_node);
     let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
-    let counts = StandingCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
+    let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
     let (kind, sentence) = sentence(&ring, counts);
     let looks = draw::looks(&ring);
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
@@ -181,7 +181,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     }
 }
 
-fn sentence(ring: &RingView, StandingCounts { below, lost, .. }: StandingCounts) -> (&'static str, String) {
+fn sentence(ring: &RingView, HealthCounts { below, lost, .. }: HealthCounts) -> (&'static str, String) {
     let partitions = |count: usize| show::plural(count as u64, "part", "parts");
     let moving = ring.partitions.iter().filter(|partition| partition.next.is_some()).count();
     match (below, lost) {
@@ -255,7 +255,7 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     } else {
         Vec::new()
     };
-    let (asked, what_if) = (Asked { buckets, ..Asked::default() }, WhatIf::of(node, query)?);
+    let (asked, what_if) = (KeyLookup { buckets, ..KeyLookup::default() }, WhatIf::of(node, query)?);
     Ok(Ring { page, view, asked, what_if, wrong: String::new(), done: "" })
 }
 
@@ -269,15 +269,17 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     }
     let blank = blank(&node, &visit, choice, &query)?;
     let key_url = asked.key_url.filter(|_| visit.caller.may(Need::ReadData));
-    let asked = Asked { buckets: blank.asked.buckets, key_url, ..asked };
+    let asked = KeyLookup { buckets: blank.asked.buckets, key_url, ..asked };
     page::render(&Ring { asked, done, ..blank })
 }
 
-async fn ask(node: &Node, query: &Query) -> Result<Asked, Refused> {
-    let (Some(bucket), Some(bytes)) = (query.text("bucket")?, query.bytes("key")) else { return Ok(Asked::default()) };
+async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
+    let (Some(bucket), Some(bytes)) = (query.text("bucket")?, query.bytes("key")) else {
+        return Ok(KeyLookup::default());
+    };
     let (bucket, key) = (bucket.trim().to_owned(), String::from_utf8_lossy(bytes).into_owned());
     if bucket.is_empty() && bytes.is_empty() {
-        return Ok(Asked::default());
+        return Ok(KeyLookup::default());
     }
     let found = match Key::new(bytes.to_vec()).map_err(NodeError::from) {
         Ok(sought) => node.whereabouts(&bucket, &sought).await.map_err(Problem::from),
@@ -285,7 +287,7 @@ async fn ask(node: &Node, query: &Query) -> Result<Asked, Refused> {
     };
     let wrong = found.as_ref().err().map(|problem| show::sentence(&problem.detail)).unwrap_or_default();
     let key_url = found.is_ok().then(|| data::key_url(&bucket, "key", bytes));
-    Ok(Asked { bucket, key, found: found.ok(), key_url, wrong, buckets: Vec::new() })
+    Ok(KeyLookup { bucket, key, found: found.ok(), key_url, wrong, buckets: Vec::new() })
 }
 
 /// After a change: the way to the page with what was done, or the page with what is wrong.

@@ -12,7 +12,7 @@ use crate::console::{form, page, show};
 use crate::http::problem::Problem;
 use crate::node::Node;
 use crate::node::diagnostics::bundle::history::Step;
-use crate::node::diagnostics::bundle::{Bundle, BundleWish};
+use crate::node::diagnostics::bundle::{Bundle, BundleOptions};
 use crate::node::error::NodeError;
 use crate::proto::access::scope::Need;
 
@@ -55,7 +55,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let is_ticked = |name: &str| !form.text(name).is_empty();
-    let wish = BundleWish { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
+    let wish = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
     answer(&node, &visit, node.make_bundle(&visit.caller, wish).await.map(|_made| PATH)).await
 }
 

@@ -28,7 +28,7 @@ use crate::control::snapshot;
 use crate::control::snapshot::Writer;
 use crate::control::types::{Ballot, Id, Members, Types};
 use crate::control::words::{Request, Response, Role, Status};
-use crate::proto::cluster::durability::Pledge;
+use crate::proto::cluster::durability::VoteGuard;
 use crate::proto::control::election::ElectionTimer;
 use crate::store::journal::writer::OnPoison;
 use crate::store::journal::{JournalError, Report, recovery};
@@ -68,7 +68,7 @@ struct Inner {
     campaign: Mutex<ElectionTimer>,
     contact: Mutex<Contact>,
     /// Whether it keeps what it promised as a voter.
-    pledge: Mutex<Pledge>,
+    pledge: Mutex<VoteGuard>,
     /// Since when members are down, as far as this node is told.
     down: Mutex<BTreeMap<NodeId, Instant>>,
     places: Arc<Semaphore>,

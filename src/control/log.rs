@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::base::limits::{CONTROL_LINES_BYTES, CONTROL_SPACE_RETRY, FIRST_SEGMENT_BYTES};
 use crate::base::time;
-use crate::control::log::kept::Kept;
+use crate::control::log::kept::LogCache;
 use crate::control::log::record::{Base, Record};
 use crate::control::match_index::Matched;
 use crate::control::types::{Ballot, Id, Members, Types};
@@ -40,7 +40,7 @@ mod tests;
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES / 4, segment: FIRST_SEGMENT_BYTES };
 
 /// Hears where the journal's groups begin.
-struct Behind(Arc<Mutex<Kept>>);
+struct Behind(Arc<Mutex<LogCache>>);
 
 impl writer::Follower for Behind {
     fn committed(&mut self, _records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
@@ -52,7 +52,7 @@ impl writer::Follower for Behind {
     }
 }
 
-fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
+fn lock(kept: &Mutex<LogCache>) -> MutexGuard<'_, LogCache> {
     kept.lock()
 }
 
@@ -60,7 +60,7 @@ fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
 #[derive(Clone)]
 pub struct Log {
     journal: Arc<Journal<FsDisk>>,
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<LogCache>>,
     matched: Arc<Matched>,
     /// When the write under way began, as milliseconds of [`time::steady_ms`] and one; 0 where none is.
     writing_since: Arc<AtomicU64>,
@@ -85,7 +85,7 @@ impl Log {
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
-        let mut kept = Kept::default();
+        let mut kept = LogCache::default();
         let (log, report) = recovery::open(disk, SIZES, birth, &mut |records, behind| kept.replay(records, behind))?;
         kept.settle(snapshot)?;
         kept.opened_at(log.position());

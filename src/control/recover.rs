@@ -16,7 +16,7 @@ use crate::base::id::NodeId;
 use crate::base::{rng, time};
 use crate::control::lane::{LaneError, RaftLane};
 use crate::control::log::SIZES;
-use crate::control::log::kept::Kept;
+use crate::control::log::kept::LogCache;
 use crate::control::log::record::Record;
 use crate::control::snapshot;
 use crate::control::snapshot::Snapshot;
@@ -35,14 +35,14 @@ const AHEAD: u64 = 1 << 40;
 /// What a directory says.
 struct Found {
     snapshot: Snapshot,
-    kept: Kept,
+    kept: LogCache,
     superblock: superblock::Superblock,
     report: Report,
 }
 
 fn look(dir: &Path) -> Result<Found, JournalError> {
     let snapshot = snapshot::read(dir)?;
-    let mut kept = Kept::default();
+    let mut kept = LogCache::default();
     let disk = FsDisk::new(dir.to_owned());
     let (superblock, report) = recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
     kept.settle(snapshot.last)?;
@@ -157,7 +157,7 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
     let before = found.superblock;
     let birth = Birth { cluster: before.cluster, node: me, generation: before.generation + 1, tag };
-    replace(&Anew { dir, aside, me, birth, last: found.last(), ballot: found.kept.ballot, state })
+    replace(&NewGroup { dir, aside, me, birth, last: found.last(), ballot: found.kept.ballot, state })
 }
 
 /// Replaces a damaged control journal by the state that can still be read: what the snapshot and every whole group
@@ -214,7 +214,7 @@ pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result
     lost.extend(salvaged.missing.iter().map(|group| format!("control group {group}")));
     let generation = salvaged.superblock.map_or(birth.generation, |known| known.generation) + 1;
     let birth = Birth { generation, ..birth };
-    replace(&Anew { dir, aside, me, birth, last, ballot, state })?;
+    replace(&NewGroup { dir, aside, me, birth, last, ballot, state })?;
     Ok(lost)
 }
 
@@ -247,7 +247,7 @@ fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::Birt
 }
 
 /// A group that begins anew.
-struct Anew<'a> {
+struct NewGroup<'a> {
     dir: &'a Path,
     aside: &'a Path,
     me: NodeId,
@@ -283,7 +283,7 @@ pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
 }
 
 /// Made beside the old directory and renamed last: whatever happens in between, the old one is still found.
-fn replace(anew: &Anew<'_>) -> Result<(), JournalError> {
+fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
     let fresh = fresh(anew.dir);
     if fresh.exists() {
         std::fs::remove_dir_all(&fresh).map_err(io())?;

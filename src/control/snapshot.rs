@@ -91,12 +91,12 @@ pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Writes snapshots into a directory, one at a time.
 pub struct Writer {
     dir: PathBuf,
-    pen: Mutex<Pen>,
+    pen: Mutex<WriterState>,
     /// The last entry in the newest one that was written.
     written: Arc<Mutex<Option<Id>>>,
 }
 
-enum Pen {
+enum WriterState {
     Free,
     Writing(thread::JoinHandle<()>),
     Closed,
@@ -106,7 +106,7 @@ impl Writer {
     /// Into this directory.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), pen: Mutex::new(Pen::Free), written: Arc::default() }
+        Self { dir: dir.to_owned(), pen: Mutex::new(WriterState::Free), written: Arc::default() }
     }
 
     /// Where it writes to.
@@ -115,7 +115,7 @@ impl Writer {
         &self.dir
     }
 
-    fn pen(&self) -> MutexGuard<'_, Pen> {
+    fn pen(&self) -> MutexGuard<'_, WriterState> {
         self.pen.lock()
     }
 
@@ -130,13 +130,13 @@ impl Writer {
         bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let mut pen = self.pen();
-        let before = match std::mem::replace(&mut *pen, Pen::Free) {
-            Pen::Closed => {
-                *pen = Pen::Closed;
+        let before = match std::mem::replace(&mut *pen, WriterState::Free) {
+            WriterState::Closed => {
+                *pen = WriterState::Closed;
                 return Err(io::Error::other("the control plane is closed"));
             }
-            Pen::Writing(thread) => Some(thread),
-            Pen::Free => None,
+            WriterState::Writing(thread) => Some(thread),
+            WriterState::Free => None,
         };
         let (dir, newest) = (self.dir.clone(), Arc::clone(&self.written));
         let (tell, told) = oneshot::channel();
@@ -147,14 +147,14 @@ impl Writer {
             // Who asked may be gone.
             let _gone = tell.send(write_newer(&dir, &newest, last, bytes));
         })?;
-        *pen = Pen::Writing(thread);
+        *pen = WriterState::Writing(thread);
         Ok(told)
     }
 
     /// Waits for the one that is being written; there will be no other.
     pub fn close(&self) {
-        let pen = std::mem::replace(&mut *self.pen(), Pen::Closed);
-        if let Pen::Writing(thread) = pen {
+        let pen = std::mem::replace(&mut *self.pen(), WriterState::Closed);
+        if let WriterState::Writing(thread) = pen {
             wait_for(thread);
         }
     }

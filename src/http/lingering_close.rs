@@ -29,7 +29,7 @@ const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// What a connection speaks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Speaks {
+enum Protocol {
     /// Not known yet: it has sent so many bytes of the preface.
     Preface(usize),
     Http1,
@@ -42,7 +42,7 @@ pub struct Lingering<S> {
     stream: S,
     /// What was read of the stream already.
     before: BytesMut,
-    speaks: Speaks,
+    speaks: Protocol,
     framing: Framing,
     frames: Frames,
     guest: Arc<OpenConnection>,
@@ -65,7 +65,7 @@ impl<S> Lingering<S> {
         Self {
             stream,
             before: BytesMut::new(),
-            speaks: Speaks::Preface(0),
+            speaks: Protocol::Preface(0),
             framing: Framing::default(),
             frames: Frames::default(),
             guest,
@@ -88,38 +88,38 @@ impl<S> Lingering<S> {
     fn heard(&mut self, new: &mut [u8]) {
         // Behind the preface, where that ends here.
         let mut begin = 0;
-        if let Speaks::Preface(seen) = self.speaks {
+        if let Protocol::Preface(seen) = self.speaks {
             let rest = H2_PREFACE.get(seen..).unwrap_or_default();
             self.speaks = if new.starts_with(rest) {
                 begin = rest.len();
-                Speaks::Http2
+                Protocol::Http2
             } else if rest.starts_with(new) {
-                Speaks::Preface(seen + new.len())
+                Protocol::Preface(seen + new.len())
             } else {
                 // What looked like a preface was a method.
                 self.framing.inspect(&mut H2_PREFACE.get(..seen).unwrap_or_default().to_vec());
-                Speaks::Http1
+                Protocol::Http1
             };
         }
         match self.speaks {
-            Speaks::Preface(_) => {}
-            Speaks::Http1 => self.framing.inspect(new),
-            Speaks::Http2 => self.frames.inspect(new.get_mut(begin..).unwrap_or_default()),
+            Protocol::Preface(_) => {}
+            Protocol::Http1 => self.framing.inspect(new),
+            Protocol::Http2 => self.frames.inspect(new.get_mut(begin..).unwrap_or_default()),
         }
-        let head_follows = self.speaks == Speaks::Http1 && self.guest.idle_since().is_some();
+        let head_follows = self.speaks == Protocol::Http1 && self.guest.idle_since().is_some();
         match self.speaks {
-            Speaks::Preface(_) => {}
-            Speaks::Http1 if head_follows && !new.is_empty() => {
+            Protocol::Preface(_) => {}
+            Protocol::Http1 if head_follows && !new.is_empty() => {
                 self.head_until.get_or_insert_with(head_timer);
             }
-            Speaks::Http1 | Speaks::Http2 => self.head_until = None,
+            Protocol::Http1 | Protocol::Http2 => self.head_until = None,
         }
     }
 
     /// The other side sends no more: whether it may still wait for its answer, as `nc -N` does. One that is gone looks the
     /// same, so the time for that is short; hyper would give up at once.
     fn awaits_answer(&mut self, context: &mut Context<'_>) -> bool {
-        if self.speaks != Speaks::Http1 || self.guest.idle_since().is_some() {
+        if self.speaks != Protocol::Http1 || self.guest.idle_since().is_some() {
             return false;
         }
         let until = self.ended_until.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
@@ -168,7 +168,7 @@ impl<S: AsyncWrite + Unpin> Lingering<S> {
     /// Takes an answer over that hyper gives by itself, to say it better; hyper says nothing behind it.
     fn takes_over(&mut self, answer: &[u8]) -> bool {
         // Not the bytes of a value that look like one.
-        if !malformed::may_be_refusal(answer) || self.speaks != Speaks::Http1 || !self.guest.is_answered() {
+        if !malformed::may_be_refusal(answer) || self.speaks != Protocol::Http1 || !self.guest.is_answered() {
             return false;
         }
         let explained = malformed::explain(answer, self.framing.is_over());

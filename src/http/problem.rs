@@ -181,7 +181,7 @@ impl From<SignInError> for Problem {
             SignInError::TooMany { retry_after_s } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, "too_many_attempts", detail).retry_after(retry_after_s)
             }
-            SignInError::Door(error) => Self::from(error),
+            SignInError::Node(error) => Self::from(error),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::base::id::NodeId;
 use crate::base::limits::{ARRIVAL_TIMEOUT, COURIERS_MAX, GUESTS_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, TWIN_REMEMBERED};
 use crate::base::rng;
 use crate::net::peer::arrive::Arrivals;
-use crate::net::peer::call::Asked;
+use crate::net::peer::call::PendingCall;
 use crate::net::peer::count::{Count, Counters};
 use crate::net::peer::cut::Cuts;
 use crate::net::peer::lane::{OutLane, PerLane};
@@ -358,12 +358,12 @@ impl Peers {
         }
     }
 
-    fn ask(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<Asked, NotSent> {
+    fn ask(&self, to: NodeId, lane: Lane, body: &[u8]) -> Result<PendingCall, NotSent> {
         let peer = self.0.peer(to).ok_or(NotSent::Unknown)?;
         let asked = peer.out.of(lane).ask(body).inspect_err(|error| self.0.count_unsent(*error));
         let (id, answer, dropped) = asked?;
         self.0.count_dropped(dropped);
-        Ok(Asked::new(peer, lane, id, answer))
+        Ok(PendingCall::new(peer, lane, id, answer))
     }
 
     /// All peers and how it is with them, in order.

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::base::checksum::HmacKey;
 use crate::base::exit::Exit;
-use crate::base::flight::{Stage, WhoNoted};
+use crate::base::flight::{Stage, WorkerIdentity};
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::limits::{LOCK_PATIENCE, NODE_WEIGHT_DEFAULT};
 use crate::base::listen::with_port;
@@ -31,14 +31,14 @@ use crate::node::access::refusals::Refusals;
 use crate::node::access::session::SignIns;
 use crate::node::cluster::announce::{Declaration, Reached};
 use crate::node::cluster::clock::WallClock;
-use crate::node::cluster::durability::{Opened, Stand};
+use crate::node::cluster::durability::{DurabilityState, Opened};
 use crate::node::cluster::join::{Applicant, JoinError};
 use crate::node::cluster::peers::{Lanes, Post, Way};
 use crate::node::cluster::{damaged_files, join};
 use crate::node::diagnostics::crashes::last_words::Ends;
 use crate::node::diagnostics::drill;
 use crate::node::diagnostics::health::Health;
-use crate::node::diagnostics::inside::Watched;
+use crate::node::diagnostics::inside::InsideCache;
 use crate::node::diagnostics::mail::{Mail, MailOptions};
 use crate::node::diagnostics::snmp::Master;
 use crate::node::diagnostics::support::Support;
@@ -53,7 +53,7 @@ use crate::node::kv::requests::OpIds;
 use crate::node::tasks::Dispatchers;
 use crate::node::update::{UpdateOptions, Updates};
 use crate::node::{Cluster, Inner, Node, Who};
-use crate::proto::cluster::durability::Pledge;
+use crate::proto::cluster::durability::VoteGuard;
 use crate::proto::cluster::invite::JoinToken;
 use crate::proto::cluster::join::Neighbour;
 use crate::proto::control;
@@ -105,7 +105,7 @@ pub struct NodeOptions {
 
 /// Why a node does not open.
 #[derive(Debug, thiserror::Error)]
-pub enum BirthError {
+pub enum NodeOpenError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -164,7 +164,7 @@ pub enum BirthError {
 /// Between two looks whether the directory is free.
 const LOCK_POLL: Duration = Duration::from_millis(10);
 
-impl BirthError {
+impl NodeOpenError {
     /// Whether the directory is good, and another machine's.
     #[must_use]
     pub fn is_of_a_copy(&self) -> bool {
@@ -230,8 +230,8 @@ pub struct OpenNode {
 /// Opens or bears a node. Returns when everything acked before is readable.
 ///
 /// # Errors
-/// [`BirthError`].
-pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, BirthError> {
+/// [`NodeOpenError`].
+pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, NodeOpenError> {
     let dir = hold(&options.data).await?;
     let identity_dir = dir.sub("identity");
     let mut others = BTreeSet::new();
@@ -247,13 +247,13 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let arrival = arrive(&options, &dir, &identity_dir).await?;
     let Arrival { identity, neighbours, listener, reached, advertised } = arrival;
     let work = OPERATIONS.iter().map(|(_, name)| (*name).to_owned()).collect();
-    flight::note_who(&WhoNoted { node: identity.node.0, name: identity.name.clone(), work });
+    flight::note_who(&WorkerIdentity { node: identity.node.0, name: identity.name.clone(), work });
     let said = said(&options, reached, advertised);
     for path in identity::close_to_others(&identity_dir)? {
         tracing::warn!(path = %path.display(), "other users could read this file; it is closed to them now (mode 0600)");
     }
     let authority = Authority::read(&identity_dir)?;
-    let io = |doing| move |source| BirthError::Io { doing, source };
+    let io = |doing| move |source| NodeOpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let birth = recovery::Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
     let (memory, marks) = damaged_files::open_notes(&dir, &identity)?;
@@ -289,7 +289,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let (index, state) = group.view();
     let first_job = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let opened = Opened { data: report.last, ..opened };
-    let stand = Stand::begin(memory, opened, &identity, &state).map_err(io("noting how this node stands"))?;
+    let stand = DurabilityState::begin(memory, opened, &identity, &state).map_err(io("noting how this node stands"))?;
     let cluster = Cluster::new(marks, stand, index, state, first_job);
     let node = assemble(options, identity, authority, (store, cluster, clock, group), context_secret)?;
     node.look_at_disk().map_err(io("looking at free space"))?;
@@ -305,8 +305,8 @@ fn assemble(
     authority: Authority,
     (store, cluster, clock, consensus): (DiskStore, Cluster, WallClock, Group),
     context_secret: Redacted<HmacKey>,
-) -> Result<Node, BirthError> {
-    let ops = OpIds::new().map_err(|source| BirthError::Io { doing: "asking for randomness", source })?;
+) -> Result<Node, NodeOpenError> {
+    let ops = OpIds::new().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
     Ok(Node(Arc::new(Inner {
         who: Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() },
         identity,
@@ -328,8 +328,8 @@ fn assemble(
         draining: watch::Sender::new(false),
         closed: watch::Sender::new(false),
         cast_out: OnceLock::new(),
-        doorman: SignIns::new().map_err(BirthError::SignIns)?,
-        insides: Watched::default(),
+        doorman: SignIns::new().map_err(NodeOpenError::SignIns)?,
+        insides: InsideCache::default(),
         activity: Default::default(),
         refusals: Refusals::default(),
         askers: Counted::default(),
@@ -349,8 +349,8 @@ fn assemble(
         reloads: OnceLock::new(),
         ends: Ends::default(),
         logs: OnceLock::new(),
-        boxes: crate::node::diagnostics::blackbox::Boxes::default(),
-        lasts: crate::node::diagnostics::blackbox::last_minutes::Watched::default(),
+        boxes: crate::node::diagnostics::blackbox::BlackBoxes::default(),
+        lasts: crate::node::diagnostics::blackbox::last_minutes::LastMinutesCache::default(),
     })))
 }
 
@@ -364,7 +364,7 @@ struct Arrival {
 }
 
 /// Reads who this node is; a new one is born, or let into a cluster.
-async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Result<Arrival, BirthError> {
+async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Result<Arrival, NodeOpenError> {
     let known = identity::read(identity_dir)?;
     // Before anything is made or asked for: a port that is taken is the commonest mistake.
     let listener = listen(options, known.as_ref())?;
@@ -372,7 +372,7 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
     let advertised = advertised(&reached);
     let (identity, neighbours) = match (known, &options.join) {
         (Some(identity), Some(token)) if token.authority != Authority::read(identity_dir)?.sha256 => {
-            return Err(BirthError::OtherCluster(identity.cluster));
+            return Err(NodeOpenError::OtherCluster(identity.cluster));
         }
         // It was let in, and ended before the cluster's state came: perhaps nobody reached it where it said that it is.
         (Some(identity), Some(token)) if identity.joined && !identity.born => {
@@ -407,12 +407,12 @@ fn applicant(options: &NodeOptions, advertised: &[String]) -> Applicant {
 }
 
 /// A node that is alone does without others to listen to: another one on this machine may have taken the port.
-fn listen(options: &NodeOptions, known: Option<&Identity>) -> Result<Option<Settings>, BirthError> {
+fn listen(options: &NodeOptions, known: Option<&Identity>) -> Result<Option<Settings>, NodeOpenError> {
     let Some(address) = options.peer_listen else { return Ok(None) };
     let joins = options.join.is_some() || known.is_some_and(|identity| identity.joined);
     match Settings::bind(address) {
         Ok(settings) => Ok(Some(settings)),
-        Err(source) if joins => Err(BirthError::PeerListen { address, source }),
+        Err(source) if joins => Err(NodeOpenError::PeerListen { address, source }),
         Err(source) => {
             tracing::warn!(%address, %source, "no other node can be let in: this address is not to be had");
             Ok(None)
@@ -433,12 +433,12 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
 }
 
 /// One of several that nobody reaches would take part in nothing, and look well.
-fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -> Result<(), BirthError> {
+fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -> Result<(), NodeOpenError> {
     let others = state.members.keys().filter(|node| state.member(**node).is_some()).count() > 1;
     if way.peers.is_some() || !others {
         return Ok(());
     }
-    Err(BirthError::Deaf(match options.peer_listen {
+    Err(NodeOpenError::Deaf(match options.peer_listen {
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
     }))
@@ -479,7 +479,7 @@ fn begin_life(marks: &MarksFile, start: u64, store: &DiskStore) {
     });
 }
 
-fn way(identity_dir: &Path, identity: &Identity, listener: Option<Settings>, life: Life) -> Result<Way, BirthError> {
+fn way(identity_dir: &Path, identity: &Identity, listener: Option<Settings>, life: Life) -> Result<Way, NodeOpenError> {
     let (post, gossip) = Post::new();
     let post = Arc::new(post);
     let Some(listener) = listener else { return Ok(Way { peers: None, post, gossip }) };
@@ -487,7 +487,7 @@ fn way(identity_dir: &Path, identity: &Identity, listener: Option<Settings>, lif
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
     let inbox = Arc::clone(&post) as Arc<dyn Inbox>;
     let started = Peers::start(Settings { life: Some(life), ..listener }, &proof, inbox);
-    let peers = started.map_err(|source| BirthError::Io { doing: "listening to other nodes", source })?;
+    let peers = started.map_err(|source| NodeOpenError::Io { doing: "listening to other nodes", source })?;
     Ok(Way { peers: Some(peers), post, gossip })
 }
 
@@ -497,14 +497,14 @@ async fn open_group(
     birth: recovery::Birth,
     lanes: &Arc<Lanes>,
     on_poison: OnPoison,
-) -> Result<(Group, Report), BirthError> {
+) -> Result<(Group, Report), NodeOpenError> {
     let birth = match (identity.born, identity.joined) {
         (true, _) => group::Birth::Known,
         (false, false) => group::Birth::Found(birth),
         (false, true) => group::Birth::Join(birth),
     };
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
-    Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await.map_err(BirthError::Control)
+    Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await.map_err(NodeOpenError::Control)
 }
 
 /// As a voter among others it promises nothing before it knows that it keeps what it promised, which
@@ -513,7 +513,7 @@ fn hold_pledge(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool 
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
         let broken = memory.read(|known| known.pledge_broken);
-        group.set_pledge(if broken { Pledge::Broken } else { Pledge::Asking });
+        group.set_pledge(if broken { VoteGuard::Broken } else { VoteGuard::Asking });
     }
     others_vote
 }

@@ -58,7 +58,7 @@ pub struct Reloaded {
 }
 
 /// A wish to read the configuration anew. The answer is what was done, or why nothing was.
-pub type ReloadWish = oneshot::Sender<Result<Reloaded, String>>;
+pub type ReloadRequest = oneshot::Sender<Result<Reloaded, String>>;
 
 impl Node {
     /// What runs by the configuration.
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Wishes come here from now on; the first caller hears them.
-    pub fn hear_reloads(&self) -> mpsc::Receiver<ReloadWish> {
+    pub fn hear_reloads(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
         let _already_heard = self.0.reloads.set(sender);
         receiver

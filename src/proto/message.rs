@@ -13,7 +13,7 @@ use crate::base::id::{NodeId, OpId, PartitionId};
 use crate::proto::cluster::durability::{DurablePositions, Remembered};
 use crate::proto::cluster::exchange::Root;
 use crate::proto::cluster::merkle::Leaves;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::kv::causal::{Context, Dot};
 use crate::proto::kv::key::IndexKey;
 use crate::proto::kv::object::apply::Refusal;
@@ -272,7 +272,7 @@ pub enum Response {
     Agreed(Vec<bool>),
     Removed,
     /// What is known of it.
-    Diagnosis(Box<Found>),
+    Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
 }
 

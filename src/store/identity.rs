@@ -115,7 +115,7 @@ pub fn bear(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
 
 /// What a node is given that joins a cluster, as PEM text.
 #[derive(Debug, Clone)]
-pub struct Given {
+pub struct IssuedIdentity {
     pub authority: String,
     /// Its key: any node may let others in.
     pub authority_key: Redacted<String>,
@@ -132,7 +132,7 @@ pub fn join(
     cluster: ClusterId,
     node: NodeId,
     name: &str,
-    given: &Given,
+    given: &IssuedIdentity,
 ) -> Result<Identity, IdentityError> {
     let identity = Identity { cluster, node, name: name.to_owned(), born: false, joined: true };
     for (file, content) in [
@@ -153,10 +153,10 @@ pub fn join(
 ///
 /// # Errors
 /// [`IdentityError`].
-pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Given, IdentityError> {
+pub fn give(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<IssuedIdentity, IdentityError> {
     let peer::PeerFiles { authority, certificate, key } = peer::issue(dir, cluster, node)?;
     let authority_key = Redacted::new(read_text(&dir.join(AUTHORITY_KEY_FILE), Privacy::Secret)?);
-    Ok(Given { authority, authority_key, certificate, key })
+    Ok(IssuedIdentity { authority, authority_key, certificate, key })
 }
 
 /// Notes that the node's journals are made.

@@ -107,13 +107,13 @@ async fn a_node_that_only_forwards_refuses_as_an_owner_does() {
 /// A machine with the certificate of a node, which says what it likes.
 struct Evil {
     peers: Peers,
-    heard: Arc<Heard>,
+    heard: Arc<RecordingInbox>,
 }
 
 #[derive(Default)]
-struct Heard(Mutex<Vec<(NodeId, Vec<u8>)>>);
+struct RecordingInbox(Mutex<Vec<(NodeId, Vec<u8>)>>);
 
-impl Inbox for Heard {
+impl Inbox for RecordingInbox {
     fn message(&self, from: NodeId, lane: Lane, body: Vec<u8>) {
         if lane == Lane::Gossip {
             self.0.lock().unwrap().push((from, body));
@@ -143,7 +143,7 @@ impl Evil {
         let files = identity::peer::read(&dir, &who).unwrap();
         let (authority, certificate, key) = (files.authority, files.certificate, files.key);
         let proof = PeerIdentity { cluster: who.cluster, node: who.node, authority, certificate, key };
-        let heard = Arc::new(Heard::default());
+        let heard = Arc::new(RecordingInbox::default());
         let inbox = Arc::clone(&heard) as Arc<dyn Inbox>;
         // The kernel may still be taking the port from who was killed.
         let settings = eventually("its port is free", async || Settings::bind(address.parse().unwrap()).ok()).await;

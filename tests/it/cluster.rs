@@ -137,7 +137,7 @@ impl Drop for Cluster {
 
 /// What one device saw.
 #[derive(Debug, Default)]
-struct Told {
+struct Outcomes {
     /// Values by key, as acked.
     acked: BTreeMap<String, String>,
     /// The longest time between two answers.
@@ -154,7 +154,7 @@ struct Devices {
     /// How many wait for the victim's answer.
     at_victim: Arc<AtomicUsize>,
     done: Arc<AtomicUsize>,
-    tasks: Vec<tokio::task::JoinHandle<Told>>,
+    tasks: Vec<tokio::task::JoinHandle<Outcomes>>,
 }
 
 impl Devices {
@@ -180,9 +180,9 @@ impl Devices {
             .await;
     }
 
-    async fn end(self) -> Told {
+    async fn end(self) -> Outcomes {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Told::default();
+        let mut all = Outcomes::default();
         for task in self.tasks {
             let told = task.await.unwrap();
             all.acked.extend(told.acked);
@@ -210,8 +210,8 @@ async fn write_on(
     stop: &AtomicBool,
     at_victim: &AtomicUsize,
     done: &AtomicUsize,
-) -> Told {
-    let (mut told, mut at, mut last) = (Told::default(), number % clients.len(), Instant::now());
+) -> Outcomes {
+    let (mut told, mut at, mut last) = (Outcomes::default(), number % clients.len(), Instant::now());
     for write in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -253,7 +253,7 @@ async fn write_on(
 }
 
 /// Every acked write is there, once, whichever node is asked.
-async fn all_there(cluster: &Cluster, told: &Told, nodes: &[usize]) {
+async fn all_there(cluster: &Cluster, told: &Outcomes, nodes: &[usize]) {
     const READERS: usize = 16;
     let acked: Vec<_> = told.acked.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
     let mut readers = Vec::new();

@@ -16,13 +16,13 @@ const ROWS: usize = 700;
 type Model = BTreeMap<String, usize>;
 
 /// A node's place: its directory and its address for others.
-struct Seat {
+struct NodeSetup {
     name: String,
     data: PathBuf,
     peers: String,
 }
 
-impl Seat {
+impl NodeSetup {
     fn new(dir: &TempDir, name: &str) -> Self {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         Self { name: name.to_owned(), data: dir.path().join(name), peers: free.to_string() }
@@ -36,7 +36,7 @@ impl Seat {
 }
 
 /// Three nodes that all own everything and have it.
-async fn three(seats: &[Seat; 3]) -> [Node; 3] {
+async fn three(seats: &[NodeSetup; 3]) -> [Node; 3] {
     let [first, second, third] = seats;
     let first = first.start(&[]).await;
     let second = join(&first, second).await;
@@ -48,7 +48,7 @@ async fn three(seats: &[Seat; 3]) -> [Node; 3] {
     nodes
 }
 
-async fn join(first: &Node, seat: &Seat) -> Node {
+async fn join(first: &Node, seat: &NodeSetup) -> Node {
     let token = eventually("an invite", async || {
         let invite = call(&first.owner(), "POST", "/v1/invites", &[], r#"{"ttl":"10m"}"#).await;
         (invite.status == 201).then(|| invite.json()["token"].as_str().unwrap().to_owned())
@@ -149,7 +149,7 @@ async fn filled(nodes: &[Node; 3]) -> Model {
 #[tokio::test]
 async fn every_node_lists_and_exports_all_or_says_that_it_cannot() {
     let dir = tempfile::tempdir().unwrap();
-    let seats = ["a", "b", "c"].map(|name| Seat::new(&dir, name));
+    let seats = ["a", "b", "c"].map(|name| NodeSetup::new(&dir, name));
     let mut nodes = three(&seats).await;
     let mut model = filled(&nodes).await;
     for node in &nodes {
@@ -192,7 +192,7 @@ async fn every_node_lists_and_exports_all_or_says_that_it_cannot() {
 #[tokio::test]
 async fn a_bucket_that_is_removed_is_gone_everywhere_and_one_of_its_name_is_empty() {
     let dir = tempfile::tempdir().unwrap();
-    let seats = ["a", "b", "c"].map(|name| Seat::new(&dir, name));
+    let seats = ["a", "b", "c"].map(|name| NodeSetup::new(&dir, name));
     let nodes = three(&seats).await;
     let model = filled(&nodes).await;
     assert_eq!(listed(&nodes[2], 1000).await.unwrap(), model);

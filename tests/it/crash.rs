@@ -18,21 +18,26 @@ const AIRPORTS: usize = 28_298;
 
 /// What writers were told.
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     /// Answered 200.
     acked: Mutex<Vec<String>>,
     /// Sent, and no answer came.
     unanswered: Mutex<Vec<String>>,
 }
 
-impl Told {
+impl Outcomes {
     fn acks(&self) -> usize {
         self.acked.lock().unwrap().len()
     }
 }
 
 /// Writers that put one key after another until their connection breaks.
-async fn start_writers(node: &Node, token: &str, prefix: &str, told: &Arc<Told>) -> Vec<tokio::task::JoinHandle<()>> {
+async fn start_writers(
+    node: &Node,
+    token: &str,
+    prefix: &str,
+    told: &Arc<Outcomes>,
+) -> Vec<tokio::task::JoinHandle<()>> {
     let url = node.url().await;
     let mut writers = Vec::new();
     for writer in 0..WRITERS {
@@ -53,7 +58,7 @@ async fn start_writers(node: &Node, token: &str, prefix: &str, told: &Arc<Told>)
 }
 
 /// Everything acked is right; what was never answered is right or absent.
-async fn check(node: &Node, token: &str, told: &Told) {
+async fn check(node: &Node, token: &str, told: &Outcomes) {
     let acked = told.acked.lock().unwrap().clone();
     let readings = wire::read_all(node, token, "k", &acked).await;
     assert_eq!(readings, Readings { right: acked.len(), ..Readings::default() }, "of acked keys");
@@ -69,7 +74,7 @@ async fn no_acked_write_is_lost_when_the_process_group_is_killed_under_64_writer
     let data = dir.path().join("node");
     let mut node = Node::start(&data).await;
     let token = wire::prepare(&node, "k").await;
-    let told = Arc::new(Told::default());
+    let told = Arc::new(Outcomes::default());
     let mut random = Random(0x5eed_0001);
     for round in 0..rounds {
         let enough = told.acks() + 100 + random.below(400) as usize;
@@ -96,7 +101,7 @@ async fn a_second_kill_during_the_start_loses_nothing_either() {
     let data = dir.path().join("node");
     let mut node = Node::start(&data).await;
     let token = wire::prepare(&node, "k").await;
-    let told = Arc::new(Told::default());
+    let told = Arc::new(Outcomes::default());
     let mut random = Random(0x5eed_0002);
     let mut killed_before_ready = 0;
     for round in 0..rounds {
@@ -194,7 +199,7 @@ async fn a_killed_worker_is_started_again_and_has_what_was_acked() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("node")).await;
     let token = wire::prepare(&node, "k").await;
-    let told = Arc::new(Told::default());
+    let told = Arc::new(Outcomes::default());
     let writers = start_writers(&node, &token, "a", &told).await;
     wire::until("enough writes are acked", async || told.acks() >= 200).await;
     let first = worker_pid(&node).await;
@@ -232,7 +237,7 @@ async fn a_stop_finishes_what_is_in_flight_and_leaves_nothing_to_replay() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(&dir.path().join("node")).await;
     let token = wire::prepare(&node, "k").await;
-    let told = Arc::new(Told::default());
+    let told = Arc::new(Outcomes::default());
     let writers = start_writers(&node, &token, "a", &told).await;
     wire::until("enough writes are acked", async || told.acks() >= 200).await;
     let url = node.url().await;

@@ -115,12 +115,12 @@ async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) ->
 
 /// What was told of all that was caused.
 #[derive(Default)]
-struct Told {
+struct Diagnoses {
     named: Vec<String>,
     missed: Vec<String>,
 }
 
-impl Told {
+impl Diagnoses {
     async fn look(&mut self, name: &str, client: &Client, since: &str, about: Option<u64>) {
         match is_told(&row(name), client, since, about).await {
             Ok(text) => {
@@ -229,7 +229,7 @@ async fn processes_that_fail_are_named_with_their_cause() {
     let memory = crashes::Memory::new();
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     let names =
         ["panic", "worker-killed", "deadlock", "out-of-memory", "failed-sync", "log-storm", "crash-loop", "clock-jump"];
@@ -278,7 +278,7 @@ async fn processes_that_fail_are_named_with_their_cause() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn machines_and_networks_that_fail_are_named_with_their_cause() {
     let mut cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     for name in ["freeze", "cut-off", "one-way", "kill", "voter-lost", "majority-lost"] {
         let since = now();
@@ -323,7 +323,7 @@ async fn machines_and_networks_that_fail_are_named_with_their_cause() {
 async fn disks_that_fail_are_named_with_their_cause() {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({})).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     fill(&client, 300).await;
     cluster_losses::kill(&cluster, VICTIM).await;
@@ -357,7 +357,7 @@ async fn disks_that_fail_are_named_with_their_cause() {
 async fn a_slow_disk_is_named() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     let since = now();
     let mut strace = delay_syncs(worker(&cluster).await);
@@ -382,7 +382,7 @@ async fn a_slow_disk_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn files_that_are_used_up_are_named() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     let (since, pid) = (now(), worker(&cluster).await);
     let few = Rlimit { current: Some(64), maximum: Some(4096) };
@@ -408,7 +408,7 @@ async fn files_that_are_used_up_are_named() {
 async fn threads_that_are_used_up_are_named_with_the_limit() {
     let few = Group::of("pids");
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     let (since, pid) = (now(), worker(&cluster).await);
     [cluster.pid(VICTIM), pid].into_iter().for_each(|process| few.take(process));
@@ -442,7 +442,7 @@ async fn threads_that_are_used_up_are_named_with_the_limit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_they_stop() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     cluster.bucket("t", json!({ "n": 3 })).await;
     at_rest(&cluster).await;
     let wish = json!({ "name": "devices", "scopes": ["device:write"] }).to_string();
@@ -477,7 +477,7 @@ async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_somebody_ordered_and_forgot_is_named_with_who_did() {
     let cluster = Cluster::start(3).await;
-    let (client, mut told) = (cluster.client(0), Told::default());
+    let (client, mut told) = (cluster.client(0), Diagnoses::default());
     at_rest(&cluster).await;
     let orders = [
         ("drain", format!("/v1/members/{NUMBER}/drain"), json!({ "reason": "a new fan" })),
@@ -506,7 +506,7 @@ async fn what_somebody_ordered_and_forgot_is_named_with_who_did() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plan_that_waits_a_full_disk_and_a_certificate_near_its_end_are_named() {
-    let (dir, mut told) = (tempfile::tempdir().unwrap(), Told::default());
+    let (dir, mut told) = (tempfile::tempdir().unwrap(), Diagnoses::default());
     let since = now();
     let words = ["--peer-listen", "127.0.0.1:0"];
     let first = Node::start_saying(&dir.path().join("n1"), &["env", "RINGFORT_LAYOUT_COMMIT=manual"], &words).await;

@@ -14,7 +14,7 @@ use ringfort::node::diagnostics::logs::Logs;
 use ringfort::proto::diagnostics::logline::filter::{Filter, Search};
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::proto::diagnostics::logline::{Level, Record};
-use ringfort::store::logbook::read::{ReadFrom, Sieve, Want};
+use ringfort::store::logbook::read::{LineFilter, ReadFrom, Want};
 use ringfort::store::logbook::{Bounds, Writer};
 use serde_json::{Value, json};
 
@@ -470,7 +470,7 @@ async fn a_storm_of_lines_leaves_requests_alone_and_what_is_dropped_is_told() {
 
 struct Fits(Filter);
 
-impl Sieve for Fits {
+impl LineFilter for Fits {
     fn may_be_in(&self, block: &[u8]) -> bool {
         self.0.may_be_in(block)
     }

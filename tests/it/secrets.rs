@@ -144,7 +144,7 @@ async fn plain_url(node: &Node) -> String {
 }
 
 /// Secrets of those who send them.
-struct Said<'s> {
+struct SentSecrets<'s> {
     value: &'s str,
     header: &'s str,
     cookie: &'s str,
@@ -154,8 +154,8 @@ struct Said<'s> {
 }
 
 /// Sends all of them to every kind of route, as these callers.
-async fn use_everywhere(said: &Said<'_>, node: &Node, callers: &[&Client]) {
-    let Said { value, header, cookie, key, odd, bearer } = *said;
+async fn use_everywhere(said: &SentSecrets<'_>, node: &Node, callers: &[&Client]) {
+    let SentSecrets { value, header, cookie, key, odd, bearer } = *said;
     for by in callers {
         for (method, path) in [
             ("PUT", format!("/v1/kv/{CONTROL}/{key}")),
@@ -230,7 +230,7 @@ async fn plant(house: &House) -> Vec<(&'static str, Vec<u8>)> {
     let session = browser.cookie.split_once('=').unwrap().1.to_owned();
     assert_eq!(browser.get("/members/1/inside").await.status, 200);
     let unused = invite(node).await;
-    let said = Said { value, header, cookie, key, odd, bearer };
+    let said = SentSecrets { value, header, cookie, key, odd, bearer };
     use_everywhere(&said, node, &[&owner, &client(&url, Some(&device)), &client(&url, Some(bearer))]).await;
     let mut planted: Vec<(&'static str, Vec<u8>)> = vec![
         ("a password", password.into()),

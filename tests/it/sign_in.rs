@@ -123,8 +123,8 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         async |caller: &Caller, old: &str, new: &str| node.change_own_password(caller, secret(old), secret(new)).await;
     let wrong = change(&caller, "not it at all", "another fine morning").await;
     assert!(matches!(wrong, Err(SignInError::WrongCurrent)), "{wrong:?}");
-    assert!(matches!(change(&caller, PASSWORD, "password1").await, Err(SignInError::Door(_))));
-    assert!(matches!(change(&Caller::local(), PASSWORD, "another fine morning").await, Err(SignInError::Door(_))));
+    assert!(matches!(change(&caller, PASSWORD, "password1").await, Err(SignInError::Node(_))));
+    assert!(matches!(change(&Caller::local(), PASSWORD, "another fine morning").await, Err(SignInError::Node(_))));
     assert!(is_in(node, &here) && is_in(node, &elsewhere), "nothing was changed");
     let made = node.users()[0].made.clone();
     let now = change(&caller, PASSWORD, "another fine morning").await.unwrap();
@@ -180,7 +180,7 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     let wrong = node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(wrong, Err(SignInError::WrongCode)));
     let weak = node.claim(&code, "ann", secret("password1"), from("10.1.1.1")).await;
-    assert!(matches!(weak, Err(SignInError::Door(_))) && node.is_unclaimed());
+    assert!(matches!(weak, Err(SignInError::Node(_))) && node.is_unclaimed());
 
     let mut visitors = Vec::new();
     for visitor in 0..8 {
@@ -274,7 +274,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
                 assert!((1..=60).contains(&retry_after_s), "{retry_after_s}");
                 too_many += 1;
             }
-            other @ (SignInError::WrongCurrent | SignInError::WrongCode | SignInError::Door(_)) => panic!("{other}"),
+            other @ (SignInError::WrongCurrent | SignInError::WrongCode | SignInError::Node(_)) => panic!("{other}"),
         }
     }
     assert!((20..=30).contains(&wrong) && wrong + too_many == 1000, "{wrong} looked at, {too_many} not");

@@ -162,14 +162,14 @@ async fn one_sync_serves_at_least_twenty_of_64_writers() {
 
 /// What writers were told.
 #[derive(Default)]
-struct Told {
+struct Outcomes {
     acked: Vec<String>,
     unknown: Vec<String>,
 }
 
 /// Writes from several connections until one is not answered 200.
-async fn write_until_refused(node: &Node, token: &str) -> Told {
-    let told = Arc::new(Mutex::new(Told::default()));
+async fn write_until_refused(node: &Node, token: &str) -> Outcomes {
+    let told = Arc::new(Mutex::new(Outcomes::default()));
     let url = node.url().await;
     let mut writers = Vec::new();
     for writer in 0..8 {

@@ -4,10 +4,10 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{Looked, look, once};
+use super::{TaskStats, look, once};
 use crate::base::time;
 
-fn looked(name: &str) -> Looked {
+fn looked(name: &str) -> TaskStats {
     look().into_iter().find(|looked| looked.name == name).unwrap()
 }
 

@@ -12,7 +12,7 @@ use crate::base::codec::Blob;
 use crate::base::limits::{CONTENT_TYPE_BYTES_MAX, EDIT_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::console::data::fields::Field;
 use crate::console::data::preview::{Verbatim, View};
-use crate::console::data::value::{Asked, Base, Notice};
+use crate::console::data::value::{Base, KeyQuery, Notice};
 use crate::console::data::{fields, preview, value};
 use crate::console::form::Form;
 use crate::console::page::{Answer, Page, Refused, Section, Visit};
@@ -319,8 +319,8 @@ impl Subject {
         parts: &Parts,
         notice: Option<Notice>,
         editor: Option<Editor>,
-    ) -> Asked<'a> {
-        Asked {
+    ) -> KeyQuery<'a> {
+        KeyQuery {
             visit,
             origin: host::origin(node, parts),
             bucket: &self.bucket,

@@ -70,7 +70,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let Bucket { id, mut columns, .. } = node.bucket_view(&bucket).await?;
     columns.truncate(COLUMNS_MAX);
     let prefix = query.bytes("prefix").unwrap_or_default();
-    let asked = Asked { bucket: &bucket, prefix, columns: &columns };
+    let asked = KeysQuery { bucket: &bucket, prefix, columns: &columns };
     let turned = turn(&node, asked, query.bytes("after"), query.bytes("before")).await?;
     let size = node.activity(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
     let url = data::bucket_url(&bucket);
@@ -99,7 +99,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// Keys in byte order, and whether there are others on either side.
-struct Turned {
+struct KeysPage {
     keys: Vec<Listed>,
     rows: Vec<Row>,
     more_before: bool,
@@ -108,13 +108,13 @@ struct Turned {
 
 /// What is listed, and what of its values is shown.
 #[derive(Clone, Copy)]
-struct Asked<'a> {
+struct KeysQuery<'a> {
     bucket: &'a str,
     prefix: &'a [u8],
     columns: &'a [String],
 }
 
-impl Asked<'_> {
+impl KeysQuery<'_> {
     /// Values are read only where there are columns to show.
     async fn list(self, node: &Node, after: &[u8], way: Way) -> Result<(list::Page, Vec<Option<Blob>>), NodeError> {
         let range = Range { prefix: self.prefix.to_vec(), after: after.to_vec(), way };
@@ -125,25 +125,30 @@ impl Asked<'_> {
     }
 }
 
-async fn turn(node: &Node, asked: Asked<'_>, after: Option<&[u8]>, before: Option<&[u8]>) -> Result<Turned, NodeError> {
+async fn turn(
+    node: &Node,
+    asked: KeysQuery<'_>,
+    after: Option<&[u8]>,
+    before: Option<&[u8]>,
+) -> Result<KeysPage, NodeError> {
     if let Some(before) = before {
         let (list::Page { mut keys, next }, values) = asked.list(node, before, Way::Back).await?;
         let (mut rows, cut) = rows(asked, &mut keys, &values);
         keys.reverse();
         rows.reverse();
         if next.is_some() || cut {
-            return Ok(Turned { keys, rows, more_before: true, more_behind: true });
+            return Ok(KeysPage { keys, rows, more_before: true, more_behind: true });
         }
         // This is the first page: shown from the beginning, and full.
     }
     let after = after.filter(|_| before.is_none()).unwrap_or_default();
     let (list::Page { mut keys, next }, values) = asked.list(node, after, Way::Forward).await?;
     let (rows, cut) = rows(asked, &mut keys, &values);
-    Ok(Turned { keys, rows, more_before: !after.is_empty(), more_behind: next.is_some() || cut })
+    Ok(KeysPage { keys, rows, more_before: !after.is_empty(), more_behind: next.is_some() || cut })
 }
 
 /// The rows of the first keys, as many as a page bears and at least one; the other keys are left to the next page.
-fn rows(asked: Asked<'_>, keys: &mut Vec<Listed>, values: &[Option<Blob>]) -> (Vec<Row>, bool) {
+fn rows(asked: KeysQuery<'_>, keys: &mut Vec<Listed>, values: &[Option<Blob>]) -> (Vec<Row>, bool) {
     let (mut rows, mut bytes) = (Vec::with_capacity(keys.len()), 0);
     for (at, listed) in keys.iter().enumerate() {
         let value = values.get(at).and_then(Option::as_ref);

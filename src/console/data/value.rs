@@ -115,7 +115,7 @@ struct Others {
 }
 
 /// What a page of one key is drawn for.
-pub struct Asked<'a> {
+pub struct KeyQuery<'a> {
     pub visit: &'a Visit,
     /// Whose address this node is asked under.
     pub origin: String,
@@ -148,7 +148,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
         (None, value) if Node::state_of(value.as_ref()).is_empty() => Some(Editor::of(&bucket, &key, None, 0)),
         (None, _) => None,
     };
-    let asked = Asked {
+    let asked = KeyQuery {
         visit: &visit,
         origin: host::origin(&node, &parts),
         bucket: &bucket,
@@ -174,8 +174,8 @@ fn done(what: &str) -> Option<Notice> {
 ///
 /// # Errors
 /// Where the bucket is gone.
-pub fn draw(node: &Node, status: StatusCode, asked: Asked<'_>, value: Option<&Value>) -> Answer {
-    let Asked { visit, origin, bucket, key, view, from, notice, editor } = asked;
+pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
+    let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
     let place = node.place_of(bucket, key)?;
     let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
     let body = data::body_bytes(bucket, key);

@@ -12,7 +12,7 @@ use crate::console::page::{Answer, Page, Section, Visit};
 use crate::console::{data, page, show};
 use crate::http::problem::Problem;
 use crate::node::Node;
-use crate::node::kv::buckets::BucketWish;
+use crate::node::kv::buckets::BucketOptions;
 use crate::proto::kv::bucket::{Class, Definition, Kind};
 use crate::proto::kv::key;
 
@@ -100,8 +100,14 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         return page::render_as(StatusCode::UNPROCESSABLE_ENTITY, &wizard);
     };
     let Definition { kind, n, r, w, ttl_ms, class } = outcome.definition;
-    let wish =
-        BucketWish { kind: Some(kind), n: Some(n), r: Some(r), w: Some(w), ttl_ms: Some(ttl_ms), class: Some(class) };
+    let wish = BucketOptions {
+        kind: Some(kind),
+        n: Some(n),
+        r: Some(r),
+        w: Some(w),
+        ttl_ms: Some(ttl_ms),
+        class: Some(class),
+    };
     node.put_bucket(&visit.caller, &wizard.answers.name, wish).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
 }

@@ -250,13 +250,13 @@ async fn wish(node: &Node, request: Request) -> Result<FormRequest, Problem> {
 }
 
 /// What is done with a machine: the word of its form, and how that ended.
-struct Tried {
+struct ActionResult {
     what: &'static str,
     changed: Result<&'static str, Problem>,
 }
 
 /// After a change: the way to the machine's page with what was done, or the page with what is wrong.
-fn answer(node: &Node, visit: &Visit, member: MemberView, tried: Tried) -> Answer {
+fn answer(node: &Node, visit: &Visit, member: MemberView, tried: ActionResult) -> Answer {
     match tried.changed {
         Ok("removed") => Ok(page::see_other("/members?done=removed")),
         Ok(done) => Ok(page::see_other(&format!("/members/{}?done={done}", member.id))),
@@ -280,7 +280,7 @@ fn check_name(member: &MemberView, form: &Form) -> Result<(), Problem> {
 pub async fn drain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = wish(&node, request).await?;
     let changed = try_drain(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, Tried { what: "drain", changed })
+    answer(&node, &visit, member, ActionResult { what: "drain", changed })
 }
 
 async fn try_drain(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
@@ -301,14 +301,14 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
     let FormRequest { member, .. } = wish(&node, request).await?;
     let changed = node.divert(&visit.caller, &member.id.to_string(), None).await;
     let changed = changed.map(|_part| "undrained").map_err(Problem::from);
-    answer(&node, &visit, member, Tried { what: "drain", changed })
+    answer(&node, &visit, member, ActionResult { what: "drain", changed })
 }
 
 /// `POST /members/{id}/leave`.
 pub async fn leave(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = wish(&node, request).await?;
     let changed = try_leave(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, Tried { what: "leave", changed })
+    answer(&node, &visit, member, ActionResult { what: "leave", changed })
 }
 
 async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
@@ -321,7 +321,7 @@ async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
 pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = wish(&node, request).await?;
     let changed = try_remove(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, Tried { what: "remove", changed })
+    answer(&node, &visit, member, ActionResult { what: "remove", changed })
 }
 
 async fn try_remove(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
@@ -335,7 +335,7 @@ async fn try_remove(node: &Node, visit: &Visit, member: &MemberView, form: &Form
 pub async fn replace(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, form } = wish(&node, request).await?;
     let changed = try_replace(&node, &visit, &member, &form).await;
-    answer(&node, &visit, member, Tried { what: "replace", changed })
+    answer(&node, &visit, member, ActionResult { what: "replace", changed })
 }
 
 async fn try_replace(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
@@ -351,7 +351,7 @@ pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) ->
     let FormRequest { member, form } = wish(&node, request).await?;
     match members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await {
         Ok(lines) => page::render(&One { invite: Some(lines), ..draw(&node, &visit, member) }),
-        Err(problem) => answer(&node, &visit, member, Tried { what: "replace", changed: Err(problem) }),
+        Err(problem) => answer(&node, &visit, member, ActionResult { what: "replace", changed: Err(problem) }),
     }
 }
 

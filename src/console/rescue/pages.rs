@@ -7,7 +7,7 @@ use axum::response::IntoResponse;
 
 use crate::base::limits::LOG_ROWS_MAX;
 use crate::console::crashes::View;
-use crate::console::logs::{Given, LOGS, Row};
+use crate::console::logs::{FilterForm, LOGS, Row};
 use crate::console::page::{Answer, Visit};
 use crate::console::rescue::{DISK, Frame, OVERVIEW};
 use crate::console::{crashes, logs, page};
@@ -15,7 +15,7 @@ use crate::http::logs::read_by;
 use crate::http::path;
 use crate::http::problem::Problem;
 use crate::http::query::Query;
-use crate::node::diagnostics::bundle::BundleWish;
+use crate::node::diagnostics::bundle::BundleOptions;
 use crate::node::diagnostics::logs::merged::LogPage;
 use crate::node::diagnostics::rescue::Rescue;
 use crate::node::diagnostics::rescue::examine::ExaminingView;
@@ -54,7 +54,7 @@ pub async fn again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 
 /// `POST /support`: all that this machine tells, in one file.
 pub async fn support(State(rescue): State<Rescue>) -> Answer {
-    let bundle = rescue.make_bundle(BundleWish::default()).await?;
+    let bundle = rescue.make_bundle(BundleOptions::default()).await?;
     let name = format!("attachment; filename=\"{}\"", bundle.name());
     let headers = [(header::CONTENT_TYPE, "application/zip".to_owned()), (header::CONTENT_DISPOSITION, name)];
     Ok((headers, bundle.bytes.clone()).into_response())
@@ -94,7 +94,7 @@ pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answ
 #[template(path = "rescue/logs.html")]
 struct LogsPage {
     page: Frame,
-    given: Given,
+    given: FilterForm,
     rows: Vec<Row>,
     earlier: String,
     is_newest: bool,
@@ -105,7 +105,7 @@ struct LogsPage {
 /// `GET /logs`.
 pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &logs::parameters())?;
-    let given = Given::of(&query)?;
+    let given = FilterForm::of(&query)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let empty = LogPage { lines: Vec::new(), next: None, newest: None, silent: Vec::new(), damaged: 0 };
     let (found, refused) = match lines(&rescue, &query, Some(LOG_ROWS_MAX)).await {

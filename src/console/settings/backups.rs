@@ -11,7 +11,7 @@ use crate::console::{page, show};
 use crate::http::body;
 use crate::http::problem::Problem;
 use crate::node::Node;
-use crate::node::kv::backup::Kept;
+use crate::node::kv::backup::BackupFile;
 use crate::node::kv::backup::restore::{RestoreOptions, RestoreReport};
 
 #[derive(Template)]
@@ -19,7 +19,7 @@ use crate::node::kv::backup::restore::{RestoreOptions, RestoreReport};
 struct Backups {
     page: Page,
     /// None: this node makes none by itself.
-    kept: Option<Vec<Kept>>,
+    kept: Option<Vec<BackupFile>>,
     restored: Option<RestoreReport>,
     wrong: String,
 }

@@ -19,7 +19,7 @@ pub const PATH: &str = "/settings/password";
 
 /// What the visitor signs in with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Means {
+enum Credential {
     Password,
     Links,
     /// No person: nothing to change.
@@ -30,7 +30,7 @@ enum Means {
 #[template(path = "settings/password.html")]
 struct OwnPassword {
     page: Page,
-    means: Means,
+    means: Credential,
     wrong: String,
     done: &'static str,
 }
@@ -38,9 +38,9 @@ struct OwnPassword {
 impl OwnPassword {
     fn new(node: &Node, visit: &Visit) -> Self {
         let means = match visit.caller.via {
-            Via::Session if node.has_password(&visit.caller.name) => Means::Password,
-            Via::Session => Means::Links,
-            Via::Local | Via::Anonymous | Via::Token => Means::Token,
+            Via::Session if node.has_password(&visit.caller.name) => Credential::Password,
+            Via::Session => Credential::Links,
+            Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
         let page = Page::new(node, visit, Section::Access, "Your password");
         Self { page, means, wrong: String::new(), done: "" }

@@ -13,7 +13,7 @@ use crate::base::id::{ClusterId, NodeId};
 use crate::base::time;
 use crate::control::consensus::{Consensus, ProposeError};
 use crate::control::lane::{Call, LaneError, RaftLane};
-use crate::proto::cluster::durability::Pledge;
+use crate::proto::cluster::durability::VoteGuard;
 use crate::proto::control;
 use crate::proto::control::voters::Candidate;
 use crate::proto::control::{Applied, Command, State};
@@ -132,10 +132,10 @@ impl Cluster {
     }
 
     async fn start(&mut self, node: u64, birth: Birth) -> Group {
-        self.start_with(node, birth, Pledge::Kept).await
+        self.start_with(node, birth, VoteGuard::Kept).await
     }
 
-    async fn start_with(&mut self, node: u64, birth: Birth, pledge: Pledge) -> Group {
+    async fn start_with(&mut self, node: u64, birth: Birth, pledge: VoteGuard) -> Group {
         if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();

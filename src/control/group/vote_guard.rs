@@ -1,4 +1,4 @@
-//! Whether this node keeps what it promised as a voter (`proto::cluster::durability::Pledge`). Who finds out is the floor
+//! Whether this node keeps what it promised as a voter (`proto::cluster::durability::VoteGuard`). Who finds out is the floor
 //! above: it asks the others what they remember of this node's journals.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use crate::control::group::{Group, Inner};
 use crate::control::lane::LaneError;
 use crate::control::types::{Ballot, Members};
 use crate::control::words::Status;
-use crate::proto::cluster::durability::Pledge;
+use crate::proto::cluster::durability::VoteGuard;
 
 impl Group {
     /// Whether others vote besides this node, as far as it knows.
@@ -28,12 +28,12 @@ impl Group {
 
     /// How it is with this node's promises.
     #[must_use]
-    pub fn pledge(&self) -> Pledge {
+    pub fn pledge(&self) -> VoteGuard {
         self.0.pledge()
     }
 
     /// From now on it is so.
-    pub fn set_pledge(&self, pledge: Pledge) {
+    pub fn set_pledge(&self, pledge: VoteGuard) {
         self.0.set_pledge(pledge);
     }
 
@@ -66,11 +66,11 @@ impl Group {
 }
 
 impl Inner {
-    pub(super) fn pledge(&self) -> Pledge {
+    pub(super) fn pledge(&self) -> VoteGuard {
         *self.pledge.lock()
     }
 
-    fn set_pledge(&self, next: Pledge) {
+    fn set_pledge(&self, next: VoteGuard) {
         let before = std::mem::replace(&mut *self.pledge.lock(), next);
         if before != next {
             tracing::info!(?before, ?next, "what this node may promise as a voter has changed");
@@ -80,15 +80,15 @@ impl Inner {
     /// Below this it takes nothing: it may have promised that.
     pub(super) fn promised(&self) -> Option<Ballot> {
         match self.pledge() {
-            Pledge::CatchingUp { floor } => Some(Ballot { term: floor, node: self.me.0, committed: false }),
-            Pledge::Asking | Pledge::Broken | Pledge::Kept => None,
+            VoteGuard::CatchingUp { floor } => Some(Ballot { term: floor, node: self.me.0, committed: false }),
+            VoteGuard::Asking | VoteGuard::Broken | VoteGuard::Kept => None,
         }
     }
 
     /// A voter that is caught up is one like any other.
     pub(super) fn look_at_pledge(&self) {
         let pledge = self.pledge();
-        if matches!(pledge, Pledge::CatchingUp { .. }) {
+        if matches!(pledge, VoteGuard::CatchingUp { .. }) {
             self.set_pledge(pledge.after(self.last().map(|id| id.term)));
         }
     }

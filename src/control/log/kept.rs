@@ -30,7 +30,7 @@ enum Group {
 }
 
 #[derive(Default)]
-pub struct Kept {
+pub struct LogCache {
     lines: BTreeMap<u64, LoggedEntry>,
     /// The entries among them that change who is in the group.
     members: BTreeMap<u64, Members>,
@@ -48,7 +48,7 @@ pub struct Kept {
     groups: VecDeque<(Sequence, Position)>,
 }
 
-impl Kept {
+impl LogCache {
     /// Takes one group of the journal, at its open.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use crate::net::peer::lane::Answer;
 use crate::net::peer::{CallError, Peer};
 use crate::net::wire::Lane;
 
-pub(super) struct Asked {
+pub(super) struct PendingCall {
     answer: oneshot::Receiver<Answer>,
     entry: Entry,
 }
@@ -22,7 +22,7 @@ struct Entry {
     is_ended: bool,
 }
 
-impl Asked {
+impl PendingCall {
     pub(super) fn new(peer: Arc<Peer>, lane: Lane, id: u64, answer: oneshot::Receiver<Answer>) -> Self {
         Self { answer, entry: Entry { peer, lane, id, is_ended: false } }
     }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::base::codec;
 use crate::node::Node;
-use crate::proto::access::audit::{Anchor, Chain, Shown};
+use crate::proto::access::audit::{Anchor, Chain, EntryDocument};
 
 /// A place in the chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -26,7 +26,7 @@ impl From<Anchor> for AuditPosition {
 pub struct AuditPage {
     /// Behind this entry the kept ones begin; older ones are not kept any more.
     pub anchor: AuditPosition,
-    pub entries: Vec<Shown>,
+    pub entries: Vec<EntryDocument>,
     /// The last entry of all.
     pub head: AuditPosition,
     /// Where the next page begins behind; none where this is the last.
@@ -40,8 +40,8 @@ impl Node {
         let state = self.state();
         let log = state.audit_chain(chain);
         let (anchor, head) = (log.anchor(), log.head());
-        let entries: Vec<Shown> =
-            log.after(after).take(limit).map(|(before, entry)| Shown::new(before, entry)).collect();
+        let entries: Vec<EntryDocument> =
+            log.after(after).take(limit).map(|(before, entry)| EntryDocument::new(before, entry)).collect();
         let next = entries.last().map(|last| last.seq).filter(|seq| *seq < head.seq);
         AuditPage { anchor: anchor.into(), entries, head: head.into(), next }
     }

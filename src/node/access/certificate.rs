@@ -34,7 +34,7 @@ const FILE: &str = "file";
 
 /// What the configuration says about certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wanted {
+pub struct CertificateOptions {
     /// The customer's own, as PEM files.
     pub files: Option<Files>,
     /// Further names and addresses for the node's own certificate.
@@ -68,7 +68,7 @@ pub struct CertificateView {
 }
 
 /// A certificate that may be shown.
-pub struct Shown {
+pub struct ServerCertificate {
     /// For TLS.
     pub certified: Arc<CertifiedKey>,
     /// For people.
@@ -132,14 +132,14 @@ impl Node {
     ///
     /// # Errors
     /// [`CertificateError`].
-    pub fn certificate(&self, wanted: &Wanted) -> Result<Shown, CertificateError> {
+    pub fn certificate(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
         match &wanted.files {
             Some(files) => customers(files),
             None => self.own(wanted),
         }
     }
 
-    fn own(&self, wanted: &Wanted) -> Result<Shown, CertificateError> {
+    fn own(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
         let dir = self.0.data_dir.join("identity");
         let names = self.names(wanted);
         let now_ms = time::wall_ms();
@@ -159,7 +159,7 @@ impl Node {
     }
 
     /// Every name and address that this node is reached by, the surest first, as many as a certificate carries.
-    fn names(&self, wanted: &Wanted) -> Vec<String> {
+    fn names(&self, wanted: &CertificateOptions) -> Vec<String> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let given = wanted.names.iter().map(String::as_str);
         let words = ["localhost", "127.0.0.1", "::1"].into_iter().chain(given).chain([&*host, &*self.who().name]);
@@ -182,12 +182,12 @@ impl Node {
     /// What was issued last, where it is by this authority and valid now. Its names may be those of another day: better
     /// than nothing where no other can be issued.
     #[must_use]
-    pub fn last_issued(&self) -> Option<Shown> {
+    pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.0.data_dir.join("identity")).ok()??;
         self.issued(&pem, time::wall_ms())
     }
 
-    fn issued(&self, pem: &[u8], now_ms: u64) -> Option<Shown> {
+    fn issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
         let shown = parse(pem, pem, OWN).ok()?;
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.0.authority.pem.as_bytes()).ok()?).ok()?;
@@ -202,7 +202,7 @@ impl Node {
 /// What a node that does not run would show: the customer's, else what was issued last, also where that is not valid any more:
 /// whoever has to look at a node that fails is better asked whether to go on than not let in.
 #[must_use]
-pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<Shown> {
+pub fn of_stopped(data: &Path, files: Option<&Files>) -> Option<ServerCertificate> {
     let given =
         files.and_then(|files| customers(files).inspect_err(|error| tracing::error!(%error, "certificate")).ok());
     given.or_else(|| {
@@ -220,7 +220,7 @@ fn canonical(name: &str) -> String {
 ///
 /// # Errors
 /// [`CertificateError`].
-pub fn customers(files: &Files) -> Result<Shown, CertificateError> {
+pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let shown = customers_of_any_date(files)?;
     let now_ms = time::wall_ms();
     let unfit = |reason| Err(CertificateError::Unfit { path: files.certificate.clone(), reason });
@@ -238,49 +238,51 @@ pub fn customers(files: &Files) -> Result<Shown, CertificateError> {
 ///
 /// # Errors
 /// [`CertificateError`].
-pub fn customers_of_any_date(files: &Files) -> Result<Shown, CertificateError> {
+pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
     parse(&certificate, &key, FILE).map_err(|unfit| {
         let (path, reason) = match unfit {
-            Unfit::Certificate(reason) => (&files.certificate, reason),
-            Unfit::Key(reason) => (&files.key, reason),
+            InvalidFile::Certificate(reason) => (&files.certificate, reason),
+            InvalidFile::Key(reason) => (&files.key, reason),
         };
         CertificateError::Unfit { path: path.clone(), reason }
     })
 }
 
 /// What is wrong with which of two files.
-enum Unfit {
+enum InvalidFile {
     Certificate(String),
     Key(String),
 }
 
 /// From PEM text to what TLS takes, with key and certificate compared.
-fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<Shown, Unfit> {
+fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerCertificate, InvalidFile> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(certificate)
         .collect::<Result<_, _>>()
-        .map_err(|error| Unfit::Certificate(format!("is not PEM text: {error}")))?;
-    let first = chain.first().ok_or_else(|| Unfit::Certificate("holds no certificate in PEM form".to_owned()))?;
+        .map_err(|error| InvalidFile::Certificate(format!("is not PEM text: {error}")))?;
+    let first = chain.first().ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
     let facts = certificate::read(first);
-    let facts = facts.ok_or_else(|| Unfit::Certificate("holds a certificate that cannot be read".to_owned()))?;
+    let facts = facts.ok_or_else(|| InvalidFile::Certificate("holds a certificate that cannot be read".to_owned()))?;
     let Facts { issuer, names, not_before_ms, not_after_ms } = facts;
     let view = CertificateView { origin, names, issuer, not_before_ms, not_after_ms, fingerprint: fingerprint(first) };
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
-        Unfit::Key(format!("holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"))
+        InvalidFile::Key(format!(
+            "holds no private key in PEM form ({error}); one with a passphrase must be decrypted first"
+        ))
     })?;
     let certified = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|error| {
         if let rustls::Error::InvalidCertificate(reason) = error {
-            return Unfit::Certificate(format!("cannot be used: {reason}"));
+            return InvalidFile::Certificate(format!("cannot be used: {reason}"));
         }
         let differ = matches!(error, rustls::Error::InconsistentKeys(_));
-        Unfit::Key(if differ {
+        InvalidFile::Key(if differ {
             "is not the key of that certificate".to_owned()
         } else {
             format!("cannot be used: {error}")
         })
     })?;
-    Ok(Shown { certified: Arc::new(certified), view })
+    Ok(ServerCertificate { certified: Arc::new(certified), view })
 }
 
 impl CertificateView {

@@ -14,7 +14,7 @@ use crate::proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Reje
 
 /// Refusals of one kind.
 #[derive(Default)]
-pub struct Lines(Mutex<Lately>);
+pub struct Lines(Mutex<RecentRefusals>);
 
 /// Of each kind, so that a flood of one does not hide the other.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Refusals {
 }
 
 #[derive(Default)]
-struct Lately {
+struct RecentRefusals {
     since: Option<Instant>,
     lines: u32,
     dropped: u64,

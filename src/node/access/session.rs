@@ -82,7 +82,7 @@ pub enum SignInError {
     },
     /// The door refuses.
     #[error(transparent)]
-    Door(#[from] NodeError),
+    Node(#[from] NodeError),
 }
 
 impl Node {

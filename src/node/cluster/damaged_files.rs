@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::control::recover;
 use crate::node::diagnostics::doctor::offline;
-use crate::node::open::BirthError;
+use crate::node::open::NodeOpenError;
 use crate::proto::control::State;
 use crate::store::data_dir::DataDir;
 use crate::store::disk::FsDisk;
@@ -25,10 +25,13 @@ use crate::store::partition::open::{DiskStore, OpenError, Owner};
 /// What a node remembers of journals and of its part in the ring.
 ///
 /// # Errors
-/// [`BirthError`].
-pub(in crate::node) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), BirthError> {
+/// [`NodeOpenError`].
+pub(in crate::node) fn open_notes(
+    dir: &DataDir,
+    identity: &Identity,
+) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
-    let io = |source| BirthError::Io { doing: "reading what is remembered of journals", source };
+    let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
     let (memory, aside) = MemoryFile::open(&journal).map_err(io)?;
     if let Some(aside) = aside {
         tracing::warn!(kept_as = %aside.display(), "what this node remembered of journals was damaged; the others are asked");
@@ -65,7 +68,7 @@ fn can_be_refilled(state: &State, identity: &Identity) -> bool {
     identity.born && members > 1 && state.layout.has_others(identity.node)
 }
 
-fn note(memory: &MemoryFile, why: String) -> Result<(), BirthError> {
+fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
     tracing::error!(why, "this node has lost what it had acked; it gets it back from the others before it serves");
     memory
         .change(|known| {
@@ -77,13 +80,13 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), BirthError> {
             };
             known.loss = Some(Loss { why, begun: false });
         })
-        .map_err(|source| BirthError::Io { doing: "noting what is lost", source })
+        .map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })
 }
 
 /// The store; in a cluster also where its files are damaged.
 ///
 /// # Errors
-/// [`BirthError`].
+/// [`NodeOpenError`].
 pub(in crate::node) fn open_store(
     dir: &DataDir,
     identity: &Identity,
@@ -91,7 +94,7 @@ pub(in crate::node) fn open_store(
     state: &State,
     memory: &MemoryFile,
     on_poison: &impl Fn() -> OnPoison,
-) -> Result<(DiskStore, Report), BirthError> {
+) -> Result<(DiskStore, Report), NodeOpenError> {
     let (journal, index) = (dir.sub("journal"), dir.sub("index"));
     let opened = look(&journal, &index, owner, on_poison);
     if !can_be_refilled(state, identity) {
@@ -109,14 +112,14 @@ pub(in crate::node) fn open_store(
         Err(error) => return Err(error.into()),
     };
     note(memory, why)?;
-    for lost in set_aside(dir, identity).map_err(|error| BirthError::Io {
+    for lost in set_aside(dir, identity).map_err(|error| NodeOpenError::Io {
         doing: "going on without damaged files",
         source: std::io::Error::other(error.to_string()),
     })? {
         tracing::warn!(lost, "gone on without");
     }
     // The journal's directory may be another one now.
-    memory.write_again().map_err(|source| BirthError::Io { doing: "noting what is lost", source })?;
+    memory.write_again().map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })?;
     Ok(look(&journal, &index, owner, on_poison)?)
 }
 

@@ -26,7 +26,7 @@ use crate::node::cluster::view::{Lane, View, draw, now_ms};
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::cluster::durability::{
-    ClaimedReach, Doubt, DurablePositions, Gap, Pledge, Reach, Remembered, Verdict,
+    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
 };
 use crate::proto::cluster::ring::layout::Slot;
 use crate::proto::cluster::ring::sources::Sources;
@@ -49,7 +49,7 @@ pub(in crate::node) struct Opened {
 }
 
 /// How this node stands, as far as it knows.
-pub(in crate::node) struct Stand {
+pub(in crate::node) struct DurabilityState {
     pub(in crate::node) memory: MemoryFile,
     opened: Mutex<Opened>,
     doubts: Mutex<Doubts>,
@@ -76,7 +76,7 @@ pub struct LossView {
     pub slots: usize,
 }
 
-impl Stand {
+impl DurabilityState {
     /// Of a node that has just opened its journals up to here. With nobody to ask it is certain at once; the control group's
     /// journal is asked about where others vote.
     ///
@@ -135,7 +135,7 @@ impl Node {
         let (data, control) = (self.0.store.journal().durable_group(), self.0.consensus.durable_group());
         let (own_data, own_control) = stand.memory.read(|known| (known.data, known.control));
         let opened = *stand.opened.lock();
-        let certain_of_control = stand.doubts.lock().control.is_none() && self.0.consensus.pledge() == Pledge::Kept;
+        let certain_of_control = stand.doubts.lock().control.is_none() && self.0.consensus.pledge() == VoteGuard::Kept;
         Some(DurablePositions {
             start: opened.start,
             data: stand.is_whole().then(|| reach(own_data, opened.data, data)),
@@ -173,7 +173,7 @@ impl Node {
         }
         if let Some(gap) = speaks(remembered.control, control, opened.control) {
             tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
-            self.0.consensus.set_pledge(Pledge::Asking);
+            self.0.consensus.set_pledge(VoteGuard::Asking);
             doubts.control = Some(missing(gap, from, reach(control, opened.control, opened.control)));
         }
         drop(doubts);
@@ -257,7 +257,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    fn stand(&self) -> &Stand {
+    fn stand(&self) -> &DurabilityState {
         &self.node.0.cluster.stand
     }
 
@@ -266,7 +266,7 @@ impl Keeper {
         doubts.data.is_none()
             && doubts.control.is_none()
             && self.stand().is_whole()
-            && self.node.0.consensus.pledge() == Pledge::Kept
+            && self.node.0.consensus.pledge() == VoteGuard::Kept
     }
 
     async fn look(&mut self) -> Result<(), NodeError> {
@@ -365,7 +365,7 @@ impl Keeper {
                     return Ok(());
                 }
                 doubts.control = None;
-                group.set_pledge(Pledge::Kept);
+                group.set_pledge(VoteGuard::Kept);
             }
             Some(Verdict::Misses(gap)) => {
                 let why = gap.in_words();
@@ -374,7 +374,7 @@ impl Keeper {
                     "the control journal is not what it was: no vote before the leader has caught it up"
                 );
                 self.node.change_memory(|known| known.pledge_broken = true).await?;
-                group.set_pledge(Pledge::Broken);
+                group.set_pledge(VoteGuard::Broken);
                 self.stand().doubts.lock().control = None;
             }
         }
@@ -388,16 +388,16 @@ impl Keeper {
         }
         let group = &self.node.0.consensus;
         match group.pledge() {
-            Pledge::Asking => {}
-            Pledge::Broken => {
+            VoteGuard::Asking => {}
+            VoteGuard::Broken => {
                 if is_due(&mut self.floor_asked, DOUBT_ASK)
                     && let Some(floor) = group.floor(DOUBT_ASK).await
                 {
-                    group.set_pledge(Pledge::CatchingUp { floor });
+                    group.set_pledge(VoteGuard::CatchingUp { floor });
                 }
             }
-            Pledge::CatchingUp { .. } => {}
-            Pledge::Kept => {
+            VoteGuard::CatchingUp { .. } => {}
+            VoteGuard::Kept => {
                 let control = group.durable_group();
                 let own = Own { journal: new_number(), doubt: None };
                 self.node

@@ -21,7 +21,7 @@ use crate::node::error::NodeError;
 use crate::proto::access::audit::{By, Via};
 use crate::proto::cluster::invite;
 use crate::proto::cluster::invite::JoinToken;
-use crate::proto::cluster::join::{Admitted, Knock, Neighbour, Welcome};
+use crate::proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
 use crate::proto::control::members::{Admission, Change};
 use crate::proto::control::{Applied, Command, Refused};
 use crate::store::identity::{Identity, IdentityError};
@@ -77,7 +77,7 @@ pub async fn join(
     applicant: &Applicant,
 ) -> Result<(Identity, Vec<Neighbour>), JoinError> {
     let Applicant { name, zone, weight, addresses, url } = applicant.clone();
-    let knock = Knock {
+    let knock = JoinRequest {
         secret: *token.secret.reveal(),
         nonce: nonce(dir)?,
         name: name.clone(),
@@ -89,7 +89,7 @@ pub async fn join(
     };
     let admitted = knock_everywhere(token, &knock.encode()).await?;
     let Admitted { cluster, node, authority, authority_key, certificate, key, neighbours } = admitted;
-    let given = identity::Given {
+    let given = identity::IssuedIdentity {
         authority,
         authority_key: Redacted::new(authority_key),
         certificate,
@@ -158,10 +158,10 @@ async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitte
             JoinError::Unreachable(error.to_string(), seed.to_owned())
         }
     })?;
-    match Welcome::decode(&bytes) {
-        Ok(Welcome::Admitted(admitted)) => Ok(*admitted),
-        Ok(Welcome::Refused(reason)) => Err(JoinError::Refused(reason)),
-        Ok(Welcome::Later(reason)) => Err(JoinError::Unreachable(reason, seed.to_owned())),
+    match JoinResponse::decode(&bytes) {
+        Ok(JoinResponse::Admitted(admitted)) => Ok(*admitted),
+        Ok(JoinResponse::Refused(reason)) => Err(JoinError::Refused(reason)),
+        Ok(JoinResponse::Later(reason)) => Err(JoinError::Unreachable(reason, seed.to_owned())),
         Err(_unreadable) => Err(JoinError::NotUnderstood(seed.to_owned())),
     }
 }
@@ -169,20 +169,20 @@ async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitte
 /// Answered while this node is still opening.
 #[must_use]
 pub fn not_yet() -> Vec<u8> {
-    Welcome::Later("the node is still starting".to_owned()).encode()
+    JoinResponse::Later("the node is still starting".to_owned()).encode()
 }
 
 /// Answers a knock.
 pub async fn let_in(node: &Node, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
-    let welcome = match Knock::decode(bytes) {
+    let welcome = match JoinRequest::decode(bytes) {
         Ok(knock) => admit(node, from, knock).await,
-        Err(_unreadable) => Welcome::Refused("this is no request to join that this release knows".to_owned()),
+        Err(_unreadable) => JoinResponse::Refused("this is no request to join that this release knows".to_owned()),
     };
     welcome.encode()
 }
 
-async fn admit(node: &Node, from: SocketAddr, knock: Knock) -> Welcome {
-    let Knock { secret, nonce, name, zone, weight, addresses, url, release } = knock;
+async fn admit(node: &Node, from: SocketAddr, knock: JoinRequest) -> JoinResponse {
+    let JoinRequest { secret, nonce, name, zone, weight, addresses, url, release } = knock;
     let admission = Admission {
         secret_hash: invite::secret_hash(&Redacted::new(secret)),
         key: checksum::sha256(&[&nonce]),
@@ -201,24 +201,24 @@ async fn admit(node: &Node, from: SocketAddr, knock: Knock) -> Welcome {
     let id = match applied.map_err(NodeError::from) {
         Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
         Err(error @ NodeError::Control(Refused::Taken { .. })) => {
-            return Welcome::Refused(format!("{error}; start this machine with another --name"));
+            return JoinResponse::Refused(format!("{error}; start this machine with another --name"));
         }
         Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
-            return Welcome::Refused(error.to_string());
+            return JoinResponse::Refused(error.to_string());
         }
-        Ok(_) | Err(_) => return Welcome::Later("the cluster cannot take a decision now".to_owned()),
+        Ok(_) | Err(_) => return JoinResponse::Later("the cluster cannot take a decision now".to_owned()),
     };
     let dir = node.0.data_dir.join("identity");
     let given = match identity::give(&dir, node.who().cluster, id) {
         Ok(given) => given,
         Err(error) => {
             tracing::error!(%error, "a certificate for a node that is to join could not be made");
-            return Welcome::Later("the node cannot make a certificate now".to_owned());
+            return JoinResponse::Later("the node cannot make a certificate now".to_owned());
         }
     };
     tracing::info!(node = %id, name, "a node was let in");
     tracing::debug!(node = %id, %from, "where it came from");
-    Welcome::Admitted(Box::new(Admitted {
+    JoinResponse::Admitted(Box::new(Admitted {
         cluster: node.who().cluster,
         node: id,
         authority: given.authority,

@@ -19,7 +19,7 @@ use crate::proto::message::{Holding, Request, Response, ResponseFrame, Why, Wire
 
 /// Where a key is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Whereabouts {
+pub struct KeyLocation {
     /// The first 64 bits of the SHA-256 over the bucket's number and the key: the first eight are the partition.
     pub hash: String,
     pub partition: PartitionId,
@@ -74,14 +74,14 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
-    pub async fn whereabouts(&self, bucket: &str, key: &Key) -> Result<Whereabouts, NodeError> {
+    pub async fn whereabouts(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
         let view = self.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);
         let slot = view.slot(place.partition());
         let owners =
             slot.write_owners(bucket.numbers).map(|owner| self.owner_view(&view, bucket.numbers, owner, &place));
-        Ok(Whereabouts {
+        Ok(KeyLocation {
             hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
             partition: place.partition(),
             epoch: slot.epoch,

@@ -211,9 +211,9 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
 
 /// Takes in nothing; notes who says that this node was removed.
 #[derive(Default)]
-struct Ear(Mutex<BTreeMap<NodeId, String>>);
+struct RemovalInbox(Mutex<BTreeMap<NodeId, String>>);
 
-impl Inbox for Ear {
+impl Inbox for RemovalInbox {
     fn message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
 
     fn question(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
@@ -250,8 +250,8 @@ async fn ask_all(
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
     // It calls; nobody is told where it could be called.
     let settings = Settings::bind(SocketAddr::from(([127, 0, 0, 1], 0))).map_err(failed)?;
-    let ear = Arc::new(Ear::default());
-    let peers = Peers::start(settings, &proof, Arc::<Ear>::clone(&ear)).map_err(failed)?;
+    let ear = Arc::new(RemovalInbox::default());
+    let peers = Peers::start(settings, &proof, Arc::<RemovalInbox>::clone(&ear)).map_err(failed)?;
     for (node, addresses) in &others {
         peers.know(*node, addresses.clone());
     }
@@ -264,7 +264,7 @@ async fn ask_all(
     Ok(others.into_keys().zip(said).collect())
 }
 
-async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &Ear, node: NodeId, generation: u64) -> PeerAnswer {
+async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId, generation: u64) -> PeerAnswer {
     let deadline = time::mono() + RECOVERY_ASK;
     loop {
         let left = deadline.saturating_duration_since(time::mono());

@@ -8,7 +8,7 @@ use crate::base::time;
 use crate::node::Node;
 use crate::node::cluster::locate::phase_of;
 use crate::node::cluster::view::View;
-use crate::proto::cluster::ring::health::{Health, Stands, standing};
+use crate::proto::cluster::ring::health::{Health, PartitionHealth, standing};
 use crate::proto::cluster::ring::layout::{Layout, List, Slot};
 use crate::proto::control::members::Member;
 
@@ -32,9 +32,9 @@ pub struct RingView {
     /// What this node has still to merge.
     pub handoff: HandoffView,
     /// How many partitions stand how, for buckets that promise to read what was acked; null where there is none.
-    pub strict: Option<StandingCounts>,
+    pub strict: Option<HealthCounts>,
     /// The same for the weak ones.
-    pub weak: Option<StandingCounts>,
+    pub weak: Option<HealthCounts>,
     /// What is on its way, by who gets it.
     pub transfers: Vec<TransferView>,
     /// Why it waits, where it does.
@@ -43,7 +43,7 @@ pub struct RingView {
 
 /// How many partitions stand how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct StandingCounts {
+pub struct HealthCounts {
     /// Every owner is there, with all of its data.
     pub whole: usize,
     /// Every request is answered, by fewer than N owners.
@@ -185,7 +185,7 @@ impl Node {
         let view = self.view();
         let layout: &Layout = &view.state.layout;
         let stands = standing(layout, &self.live(), &view.state.user_numbers());
-        let partition = |((id, slot), stands): ((PartitionId, &Slot), &Stands)| {
+        let partition = |((id, slot), stands): ((PartitionId, &Slot), &PartitionHealth)| {
             let next = slot.next.as_ref().map(|next| list_view(&next.list));
             let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
             PartitionView {
@@ -270,8 +270,8 @@ fn in_word(standing: Health) -> &'static str {
     }
 }
 
-fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<StandingCounts> {
-    let (mut counts, mut any) = (StandingCounts::default(), false);
+fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
+    let (mut counts, mut any) = (HealthCounts::default(), false);
     for standing in all.flatten() {
         any = true;
         *match standing {

@@ -15,7 +15,7 @@ use crate::base::limits::{ACTIVITY_FRESH, ACTIVITY_PATIENCE};
 use crate::base::time;
 use crate::node::diagnostics::series::{Range, Sample, kept};
 use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::Kind;
 use crate::proto::kv::bucket::BucketSize;
 use crate::proto::kv::rows::Partitions;
@@ -55,7 +55,7 @@ pub struct Change {
 
 /// What was put together last, by how far back it reaches, and when that was begun.
 #[derive(Default)]
-pub struct Watched(Mutex<BTreeMap<Range, (Instant, Arc<Activity>)>>);
+pub struct ActivityCache(Mutex<BTreeMap<Range, (Instant, Arc<Activity>)>>);
 
 impl Node {
     /// What all machines did lately, as of a few seconds ago. Whoever asks first waits for it a moment.
@@ -119,11 +119,11 @@ impl Node {
     }
 
     /// For another node, or for this one.
-    pub(in crate::node) fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> Found {
+    pub(in crate::node) fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL.into_iter().find(|range| range.span().as_secs() >= span_s).unwrap_or(Range::Month);
         let history = self.history(range);
         let (sizes, counted) = self.sizes_here(partitions);
-        Found::Activity(Box::new(ActivityFound {
+        DiagnosisResponse::Activity(Box::new(ActivityFound {
             samples: Blob(kept::seal(&history.samples).into()),
             minute: Blob(kept::seal(history.last_minute.as_slice()).into()),
             sizes: sizes.into_iter().collect(),
@@ -134,7 +134,7 @@ impl Node {
 
 async fn ask(asker: &Node, node: NodeId, wish: &DiagnosisRequest) -> Option<ActivityFound> {
     match asker.ask_one(node, wish).await {
-        Ok(Found::Activity(found)) => Some(*found),
+        Ok(DiagnosisResponse::Activity(found)) => Some(*found),
         Ok(_) | Err(_) => None,
     }
 }

@@ -28,9 +28,9 @@ use crate::proto::cluster::member::view::{PeerState, Status};
 use crate::proto::control::State;
 use crate::proto::control::members::{Member, MemberState};
 use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::judge::{Faults, HeldBack, Lateness, RefusedThreads, Still, Syncs};
+use crate::proto::diagnostics::alarm::judge::{Faults, HeldBack, Lateness, RefusedThreads, Stall, Syncs};
 use crate::proto::diagnostics::alarm::{Alarm, Board, Finding, Key, Moment, Subject, fold, judge};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::lasting;
 
 mod access;
@@ -50,8 +50,8 @@ mod twins;
 pub struct Alarms {
     board: Mutex<Board>,
     syncs: Mutex<Syncs>,
-    still: Mutex<Still>,
-    damage: Mutex<DamageSeen>,
+    still: Mutex<Stall>,
+    damage: Mutex<ReportedDamage>,
     /// Lines of the log that were dropped when it was last looked.
     dropped: Mutex<u64>,
     lateness: Mutex<Lateness>,
@@ -61,7 +61,7 @@ pub struct Alarms {
     /// Why there is no local control socket.
     no_socket: OnceLock<String>,
     /// What others said of themselves.
-    heard: Mutex<told::Heard>,
+    heard: Mutex<told::FirstReported>,
     /// By how many milliseconds this node's clock is behind the middle of all, where that is worth an alarm.
     behind_ms: AtomicU64,
 }
@@ -80,14 +80,14 @@ impl Alarms {
 
 /// Damage that was told of.
 #[derive(Debug, Default)]
-struct DamageSeen {
+struct ReportedDamage {
     times: u64,
     fresh: bool,
 }
 
 /// An alarm, and who tells it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct ToldBy {
+pub struct ReportedAlarm {
     /// As one of them tells it.
     pub alarm: serde_json::Value,
     pub told_by: Vec<NodeId>,
@@ -97,7 +97,7 @@ pub struct ToldBy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct AllAlarms {
     /// In the order of who was asked first, which is that of how much they matter there.
-    pub alarms: Vec<ToldBy>,
+    pub alarms: Vec<ReportedAlarm>,
     /// Who did not answer, and why.
     pub unanswered: BTreeMap<NodeId, &'static str>,
 }
@@ -134,7 +134,7 @@ impl Node {
         let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
         for said in self.ask_all(&DiagnosisRequest::Alarms).await {
             let alarms = match said.found {
-                Ok(Found::Alarms(alarms)) => alarms,
+                Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
                     all.unanswered.insert(said.node, "its answer is not understood");
                     continue;
@@ -155,10 +155,10 @@ impl Node {
     }
 
     /// For another node.
-    pub(in crate::node) fn alarms_to_tell(&self) -> Found {
+    pub(in crate::node) fn alarms_to_tell(&self) -> DiagnosisResponse {
         let alarms = self.alarms_seen();
         let written = alarms.iter().take(ALARMS_TOLD_MAX).filter_map(|alarm| serde_json::to_vec(alarm).ok());
-        Found::Alarms(written.map(|written| Blob(written.into())).collect())
+        DiagnosisResponse::Alarms(written.map(|written| Blob(written.into())).collect())
     }
 
     /// Looks how long syncs took since the last look.
@@ -435,7 +435,7 @@ impl AllAlarms {
     /// Who answers did not vanish: one that says so lost its own way to it.
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
-        self.alarms.retain(|ToldBy { alarm, .. }| {
+        self.alarms.retain(|ReportedAlarm { alarm, .. }| {
             let is = |part: &str, code: Code| alarm.get(part).and_then(|it| it.as_str()) == Some(code.name());
             let says_gone = is("code", Code::MemberVanished)
                 || is("follows_from", Code::MemberVanished) && is("code", Code::MemberDown);
@@ -446,12 +446,12 @@ impl AllAlarms {
 
     fn add(&mut self, node: NodeId, told: &Blob) {
         let Ok(alarm) = serde_json::from_slice::<serde_json::Value>(&told.0) else { return };
-        let same = |other: &&mut ToldBy| {
+        let same = |other: &&mut ReportedAlarm| {
             ["code", "subject"].iter().all(|part| other.alarm.get(part).is_some_and(|it| alarm.get(part) == Some(it)))
         };
         match self.alarms.iter_mut().find(same) {
             Some(known) => known.told_by.push(node),
-            None => self.alarms.push(ToldBy { alarm, told_by: vec![node] }),
+            None => self.alarms.push(ReportedAlarm { alarm, told_by: vec![node] }),
         }
     }
 }

@@ -8,14 +8,14 @@ use crate::base::time;
 use crate::node::Node;
 use crate::node::cluster::view::{Lane, NotAnswered};
 use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
 
 /// What one node said, or why it said nothing.
 pub struct NodeReply {
     pub node: NodeId,
     /// What it found; where it said nothing, why, for people.
-    pub found: Result<Found, &'static str>,
+    pub found: Result<DiagnosisResponse, &'static str>,
 }
 
 impl Node {
@@ -32,7 +32,11 @@ impl Node {
     ///
     /// # Errors
     /// Why there is no answer, for people.
-    pub(in crate::node) async fn ask_one(&self, node: NodeId, wish: &DiagnosisRequest) -> Result<Found, &'static str> {
+    pub(in crate::node) async fn ask_one(
+        &self,
+        node: NodeId,
+        wish: &DiagnosisRequest,
+    ) -> Result<DiagnosisResponse, &'static str> {
         if node == self.who().node {
             return Ok(self.find(node, wish.clone()).await);
         }
@@ -50,7 +54,7 @@ impl Node {
     }
 
     /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
-    pub(in crate::node) async fn find(&self, from: NodeId, wish: DiagnosisRequest) -> Found {
+    pub(in crate::node) async fn find(&self, from: NodeId, wish: DiagnosisRequest) -> DiagnosisResponse {
         match wish {
             DiagnosisRequest::Crashes => self.find_crashes().await,
             DiagnosisRequest::Crash { id } => self.find_crash(&id).await,

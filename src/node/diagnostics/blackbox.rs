@@ -31,7 +31,7 @@ use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::control::State;
 use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::logline;
 use crate::store::logbook::read::{Everything, ReadFrom, Reader, Want};
 use crate::store::logbook::{Bounds, Writer};
@@ -51,7 +51,7 @@ const _: () = assert!(
 
 /// Books of other nodes that are open, and whether there is something new in the own ones.
 #[derive(Default)]
-pub struct Boxes {
+pub struct BlackBoxes {
     open: Arc<Mutex<BTreeMap<(NodeId, &'static str), Open>>>,
     filled: watch::Sender<u64>,
 }
@@ -139,7 +139,8 @@ impl Node {
             return Some(true);
         }
         if progress.known.is_none() {
-            let Ok(Found::BookEnd(end)) = self.ask_one(to, &DiagnosisRequest::BookEnd { book: book.to_owned() }).await
+            let Ok(DiagnosisResponse::BookEnd(end)) =
+                self.ask_one(to, &DiagnosisRequest::BookEnd { book: book.to_owned() }).await
             else {
                 return None;
             };
@@ -151,7 +152,7 @@ impl Node {
         });
         let Tail { lines, last, next, ended } = read.await.ok()?;
         if !lines.is_empty() {
-            let Ok(Found::BookEnd(_)) =
+            let Ok(DiagnosisResponse::BookEnd(_)) =
                 self.ask_one(to, &DiagnosisRequest::KeepLines { book: book.to_owned(), lines }).await
             else {
                 return None;
@@ -176,14 +177,14 @@ impl Node {
     }
 
     /// How far a book of a node is kept here.
-    pub(super) async fn box_end(&self, from: NodeId, book: String) -> Found {
-        self.with_box(from, book, |open| Found::BookEnd(open.last)).await
+    pub(super) async fn box_end(&self, from: NodeId, book: String) -> DiagnosisResponse {
+        self.with_box(from, book, |open| DiagnosisResponse::BookEnd(open.last)).await
     }
 
     /// Keeps lines of another node.
-    pub(super) async fn keep_lines(&self, from: NodeId, book: String, lines: Vec<Blob>) -> Found {
+    pub(super) async fn keep_lines(&self, from: NodeId, book: String, lines: Vec<Blob>) -> DiagnosisResponse {
         if lines.len() > BOX_LINES_MAX || self.check_space().is_err() {
-            return Found::Refused("there is no room for lines of others now".to_owned());
+            return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
         }
         let append = move |open: &mut Open| {
             for line in lines {
@@ -192,13 +193,13 @@ impl Node {
                 let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
                 let Some(mark) = mark.filter(|_| is_own) else { continue };
                 if open.writer.append(&mark, &line.0).is_err() {
-                    return Found::Refused("lines of another node could not be written".to_owned());
+                    return DiagnosisResponse::Refused("lines of another node could not be written".to_owned());
                 }
                 open.last = Some(mark.stamp);
             }
             match open.writer.flush() {
-                Ok(()) => Found::BookEnd(open.last),
-                Err(_full) => Found::Refused("lines of another node could not be written".to_owned()),
+                Ok(()) => DiagnosisResponse::BookEnd(open.last),
+                Err(_full) => DiagnosisResponse::Refused("lines of another node could not be written".to_owned()),
             }
         };
         self.with_box(from, book, append).await
@@ -209,9 +210,9 @@ impl Node {
         &self,
         of: NodeId,
         book: String,
-        work: impl FnOnce(&mut Open) -> Found + Send + 'static,
-    ) -> Found {
-        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return Found::Nothing };
+        work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
+    ) -> DiagnosisResponse {
+        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
         let (boxes, dir, peers) =
             (Arc::clone(&self.0.boxes.open), self.box_of(of, book), self.blackbox_dir().join(PEERS_DIR));
         let done = worker::block("keeping lines of another node", move || {
@@ -225,9 +226,9 @@ impl Node {
                     boxes.retain(|(node, _), _| *node != gone);
                 }
             }
-            Ok(boxes.get_mut(&(of, book)).map_or(Found::Nothing, work))
+            Ok(boxes.get_mut(&(of, book)).map_or(DiagnosisResponse::Nothing, work))
         });
-        done.await.unwrap_or(Found::Nothing)
+        done.await.unwrap_or(DiagnosisResponse::Nothing)
     }
 }
 

@@ -48,7 +48,7 @@ mod secrets;
 
 /// What is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct BundleWish {
+pub struct BundleOptions {
     /// It has to fit into a mail.
     pub small: bool,
     /// Names and addresses become pseudonyms.
@@ -137,13 +137,13 @@ struct Part {
     took_ms: u64,
 }
 
-type Asked<'a> = BoxFuture<'a, Result<Value, String>>;
+type Collector<'a> = BoxFuture<'a, Result<Value, String>>;
 
 fn value(document: impl Serialize) -> Result<Value, String> {
     serde_json::to_value(document).map_err(|error| error.to_string())
 }
 
-async fn part(name: &'static str, source: &'static str, asked: Asked<'_>) -> Part {
+async fn part(name: &'static str, source: &'static str, asked: Collector<'_>) -> Part {
     let begun = time::mono();
     let said = tokio::time::timeout(BUNDLE_PART_BUDGET, asked).await;
     let said = said.unwrap_or_else(|_late| Err(format!("no answer within {} s", BUNDLE_PART_BUDGET.as_secs())));
@@ -170,7 +170,7 @@ impl Node {
     ///
     /// # Errors
     /// Where a secret would be in it.
-    pub async fn make_bundle(&self, caller: &Caller, wish: BundleWish) -> Result<Arc<Bundle>, NodeError> {
+    pub async fn make_bundle(&self, caller: &Caller, wish: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         // One at a time: each takes memory.
         let _alone = self.0.bundles.making.lock().await;
         let parts = self.bundle_parts(wish).await;
@@ -188,11 +188,11 @@ impl Node {
         Ok(bundle)
     }
 
-    async fn bundle_parts(&self, wish: BundleWish) -> Vec<Part> {
+    async fn bundle_parts(&self, wish: BundleOptions) -> Vec<Part> {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let lines = if wish.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if wish.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
-        let parts: [(&'static str, &'static str, Asked<'_>); 11] = [
+        let parts: [(&'static str, &'static str, Collector<'_>); 11] = [
             ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
             ("status", HERE, async { value(self.status()) }.boxed()),
             ("members", HERE, async { value(json!({ "members": self.members() })) }.boxed()),
@@ -283,7 +283,7 @@ fn point(sample: &Sample) -> Value {
 pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, String>)>,
     data: &Path,
-    wish: BundleWish,
+    wish: BundleOptions,
     me: &str,
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {
@@ -296,7 +296,7 @@ fn pack(
     parts: Vec<Part>,
     mut names: Names,
     secrets: &Secrets,
-    wish: BundleWish,
+    wish: BundleOptions,
     me: &str,
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::base::codec::Blob;
-use crate::base::flight::PanicSaid;
+use crate::base::flight::PanicRecord;
 use crate::base::id::NodeId;
 use crate::base::limits::{
     CRASH_BYTES_MAX, CRASH_COPIES, CRASH_DELIVERY_EVERY, CRASH_SEARCH_BUDGET, PANIC_KINDS, PANICS_A_MINUTE,
@@ -21,7 +21,7 @@ use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::crash::filter::{Filter, Search};
 use crate::proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::Event;
 use crate::proto::diagnostics::{crash, event};
 use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
@@ -39,10 +39,10 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 /// How often each cause was reported lately.
 #[derive(Debug, Default)]
-struct Repeats(BTreeMap<String, Often>);
+struct Repeats(BTreeMap<String, RepeatCount>);
 
 #[derive(Debug)]
-struct Often {
+struct RepeatCount {
     since: Instant,
     reported: usize,
     /// Of those that were not.
@@ -58,7 +58,7 @@ impl Repeats {
                 return None;
             }
         }
-        let often = self.0.entry(cause.to_owned()).or_insert(Often { since: now, reported: 0, more: 0 });
+        let often = self.0.entry(cause.to_owned()).or_insert(RepeatCount { since: now, reported: 0, more: 0 });
         if now.saturating_duration_since(often.since) >= WINDOW {
             (often.since, often.reported) = (now, 0);
         }
@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a courier calls, until the node stops.
-    pub async fn keep_crashes(self, mut panics: mpsc::Receiver<PanicSaid>) {
+    pub async fn keep_crashes(self, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut moved = self.moved();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
         let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
@@ -114,7 +114,7 @@ impl Node {
         }
     }
 
-    async fn report_panic(&self, said: &PanicSaid, repeats: &mut Repeats) {
+    async fn report_panic(&self, said: &PanicRecord, repeats: &mut Repeats) {
         let reason = format!("panic: {}", said.message);
         let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&said.backtrace));
         let Some(before) = repeats.admit(&cause, time::mono()) else { return };
@@ -168,7 +168,7 @@ impl Node {
                     if kept >= wanted {
                         break;
                     }
-                    kept += usize::from(self.ask_one(heir, &wish).await == Ok(Found::Kept));
+                    kept += usize::from(self.ask_one(heir, &wish).await == Ok(DiagnosisResponse::Kept));
                 }
             }
             // Gone or damaged: nobody can be given it any more.
@@ -197,19 +197,19 @@ impl Node {
     }
 
     /// Keeps a report of another node, which must be its own.
-    pub(super) async fn keep_crash(&self, from: NodeId, bytes: &[u8]) -> Found {
+    pub(super) async fn keep_crash(&self, from: NodeId, bytes: &[u8]) -> DiagnosisResponse {
         if bytes.len() > CRASH_BYTES_MAX {
-            return Found::Nothing;
+            return DiagnosisResponse::Nothing;
         }
         let report = match Report::parse(bytes) {
             Ok(report) if report.node == from => report,
             Ok(report) => {
                 tracing::warn!(%from, of = %report.node, "a node sent a crash report of another one; it is not kept");
-                return Found::Nothing;
+                return DiagnosisResponse::Nothing;
             }
             Err(error) => {
                 tracing::warn!(%from, %error, "a node sent a crash report that is none; it is not kept");
-                return Found::Nothing;
+                return DiagnosisResponse::Nothing;
             }
         };
         // One at a time: each makes room for itself.
@@ -225,11 +225,11 @@ impl Node {
         match kept.await {
             Ok(new) => {
                 new.iter().for_each(|report| self.tell_crash(report));
-                Found::Kept
+                DiagnosisResponse::Kept
             }
             Err(error) => {
                 tracing::warn!(%from, %error, "a crash report of another node could not be kept");
-                Found::Nothing
+                DiagnosisResponse::Nothing
             }
         }
     }
@@ -260,39 +260,41 @@ impl Node {
     }
 
     /// The reports that this node keeps, in short.
-    pub(super) async fn find_crashes(&self) -> Found {
+    pub(super) async fn find_crashes(&self) -> DiagnosisResponse {
         let reports = self.crashes_here().await.map(|listing| listing.reports).unwrap_or_default();
-        Found::Crashes(reports.iter().map(|short| Blob(short.encode().into())).collect())
+        DiagnosisResponse::Crashes(reports.iter().map(|short| Blob(short.encode().into())).collect())
     }
 
     /// The reports that this node keeps and that say something, in short.
-    pub(super) async fn search_crashes(&self, search: &Search) -> Found {
+    pub(super) async fn search_crashes(&self, search: &Search) -> DiagnosisResponse {
         let filter = match Filter::new(search) {
             Ok(filter) => filter,
-            Err(error) => return Found::Refused(error.to_string()),
+            Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
         // Each reads a disk and uses a core for a moment, as looking through a book does.
-        let Ok(turn) = self.enter_log_search() else { return Found::Refused("too many look at once".to_owned()) };
+        let Ok(turn) = self.enter_log_search() else {
+            return DiagnosisResponse::Refused("too many look at once".to_owned());
+        };
         let crashes = self.crash_files();
         let found = worker::block("looking through crash reports", move || {
             let _turn = turn;
             let found = crashes.find(&|report| filter.fits(report), Some(time::mono() + CRASH_SEARCH_BUDGET));
             found.map_err(|source| NodeError::Io { doing: "looking through crash reports", source })
         });
-        found.await.map_or(Found::Nothing, |found| Found::CrashesFound {
+        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::CrashesFound {
             reports: found.reports.iter().map(|short| Blob(short.encode().into())).collect(),
             cut: found.cut,
         })
     }
 
     /// A whole report, where this node keeps it.
-    pub(super) async fn find_crash(&self, id: &str) -> Found {
-        let Some(id) = CrashId::parse(id) else { return Found::Crash(None) };
+    pub(super) async fn find_crash(&self, id: &str) -> DiagnosisResponse {
+        let Some(id) = CrashId::parse(id) else { return DiagnosisResponse::Crash(None) };
         let crashes = self.crash_files();
         let read = worker::block("reading a crash report", move || {
             crashes.read(&id).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
         });
-        Found::Crash(read.await.ok().flatten().map(|report| Blob(report.encode().into())))
+        DiagnosisResponse::Crash(read.await.ok().flatten().map(|report| Blob(report.encode().into())))
     }
 
     pub(in crate::node) async fn crashes_here(&self) -> Result<Listing, NodeError> {

@@ -22,14 +22,14 @@ use crate::proto::control::members::Member;
 use crate::proto::diagnostics::alarm::Alarm;
 use crate::proto::diagnostics::event::presence::{Change, Presence};
 use crate::proto::diagnostics::event::{
-    AlarmSeen, Event, Kept, Kind, LayoutSeen, MemberSeen, NumberedEvent, Repairs, Scene,
+    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents, Repairs,
 };
 use crate::proto::diagnostics::{event, timeline};
 
 /// The last events, and who waits for more.
 #[derive(Default)]
 pub struct Events {
-    kept: Mutex<Kept>,
+    kept: Mutex<RecentEvents>,
     last: watch::Sender<u64>,
 }
 
@@ -83,7 +83,7 @@ pub struct Following {
 }
 
 impl Events {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, RecentEvents> {
         self.kept.lock()
     }
 }
@@ -95,7 +95,7 @@ impl Node {
         let mut tick = tokio::time::interval(EVENTS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Of what is wrong at the beginning the first look tells.
-        let mut before = Scene { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
+        let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
         note_members(&before);
         let mut presence = Presence::default();
         log_members(&mut presence, &before);
@@ -201,7 +201,7 @@ impl Node {
         self.0.cluster.marks.read(|marks| marks.starts)
     }
 
-    fn scene(&self) -> Scene {
+    fn scene(&self) -> ClusterSnapshot {
         let (state, sight, me) = (self.state(), self.sight(), self.who().node);
         let member = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match sight.get(node) {
@@ -212,12 +212,12 @@ impl Node {
             let drained = plan::drain_of(member).map(|drain| drain.reason);
             let (name, reason) = (member.name.clone(), reason.in_words());
             let addresses = member.addresses.clone();
-            (*node, MemberSeen { name, part: member.state, addresses, status, reason, drained })
+            (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
         };
         let words::Status { leader, term, .. } = self.0.consensus.status();
         // Before what they are about, which otherwise could be told of after its alarm.
         let alarms = self.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
-        Scene {
+        ClusterSnapshot {
             members: state.members.iter().map(member).collect(),
             layout: layout_seen(&state),
             staged: state.staged.as_ref().map(|staged| staged.version),
@@ -230,21 +230,21 @@ impl Node {
     }
 }
 
-fn seen(alarm: Alarm) -> AlarmSeen {
+fn seen(alarm: Alarm) -> AlarmSnapshot {
     let Alarm { since_ms, cause, to_do, .. } = alarm;
-    AlarmSeen { since_ms, cause, to_do }
+    AlarmSnapshot { since_ms, cause, to_do }
 }
 
 /// For whoever looks at how this process ended.
-fn note_members(scene: &Scene) {
-    let line = |(node, seen): (&NodeId, &MemberSeen)| {
+fn note_members(scene: &ClusterSnapshot) {
+    let line = |(node, seen): (&NodeId, &MemberSnapshot)| {
         format!("node {node} ({}) {:?}: {}", seen.name, seen.status, seen.reason)
     };
     flight::note_members(&scene.members.iter().map(line).collect::<Vec<_>>());
 }
 
 /// For whoever watches the log of this machine.
-fn log_members(presence: &mut Presence, scene: &Scene) {
+fn log_members(presence: &mut Presence, scene: &ClusterSnapshot) {
     for (machine, change) in presence.look(scene) {
         match change {
             Change::Down(cause) => tracing::warn!(machine, cause, "another machine is down"),
@@ -256,9 +256,9 @@ fn log_members(presence: &mut Presence, scene: &Scene) {
     }
 }
 
-fn layout_seen(state: &State) -> LayoutSeen {
+fn layout_seen(state: &State) -> LayoutSnapshot {
     let ring::Phases { settled, both, read_next } = ring::phases_of(&state.layout);
-    LayoutSeen { planned: state.layout.planned, settled, both, read_next }
+    LayoutSnapshot { planned: state.layout.planned, settled, both, read_next }
 }
 
 fn view(id: EventId, told: NumberedEvent) -> EventView {

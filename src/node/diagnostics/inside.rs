@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 use crate::base::codec::Blob;
 use crate::base::id::NodeId;
 use crate::base::limits::{INSIDE_BYTES_MAX, INSIDE_FILES_MAX, INSIDE_FRESH};
-use crate::base::tasks::Looked;
+use crate::base::tasks::TaskStats;
 use crate::base::{open_files, release, tasks, time};
 use crate::node::diagnostics::inside::peers::PeerView;
-use crate::node::diagnostics::top_clients::AskerView;
+use crate::node::diagnostics::top_clients::ClientView;
 use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 
 /// How a node is inside.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub struct Inside {
     pub tasks: Vec<TaskView>,
     /// Who asked most for values in the last minute; nobody where all together asked little.
     #[serde(default)]
-    pub askers: Vec<AskerView>,
+    pub askers: Vec<ClientView>,
     /// What it sees of the others. Older releases tell none.
     #[serde(default)]
     pub peers: Vec<PeerView>,
@@ -142,7 +142,7 @@ const PARTS: [&str; 6] = ["journal", "index", "control", "blackbox", "crashes", 
 
 /// What was seen last, for those who watch.
 #[derive(Default)]
-pub struct Watched(Mutex<BTreeMap<NodeId, Cached>>);
+pub struct InsideCache(Mutex<BTreeMap<NodeId, Cached>>);
 
 #[derive(Clone)]
 struct Cached {
@@ -158,7 +158,7 @@ impl Node {
     /// # Errors
     /// Why it cannot be said, for people.
     pub async fn inside_of(&self, node: NodeId) -> Result<Arc<Inside>, &'static str> {
-        let Found::Inside(Blob(found)) = self.ask_one(node, &DiagnosisRequest::Inside).await? else {
+        let DiagnosisResponse::Inside(Blob(found)) = self.ask_one(node, &DiagnosisRequest::Inside).await? else {
             return Err("it does not say so; it may be of another release");
         };
         if found.len() > INSIDE_BYTES_MAX {
@@ -205,11 +205,11 @@ impl Node {
     }
 
     /// How this node is inside, as it is told to others.
-    pub(super) async fn tell_inside(&self) -> Found {
+    pub(super) async fn tell_inside(&self) -> DiagnosisResponse {
         let node = self.clone();
         let looked = worker::block("looking inside itself", move || Ok(node.look_inside())).await;
         let json = looked.ok().and_then(|inside| serde_json::to_vec(&inside).ok());
-        json.map_or(Found::Nothing, |json| Found::Inside(Blob(json.into())))
+        json.map_or(DiagnosisResponse::Nothing, |json| DiagnosisResponse::Inside(Blob(json.into())))
     }
 
     fn look_inside(&self) -> Inside {
@@ -307,7 +307,7 @@ fn size_of(dir: &Path) -> u64 {
 fn tasks() -> (Vec<TaskView>, Duration) {
     let (looked, before, now) = (tasks::look(), tasks::window(), time::mono());
     let window = before.as_ref().map_or(Duration::ZERO, |before| now.saturating_duration_since(before.at));
-    let busy_since = |looked: &Looked| {
+    let busy_since = |looked: &TaskStats| {
         let before = before.as_ref().and_then(|before| before.busy.get(looked.name)).copied().unwrap_or_default();
         looked.busy.saturating_sub(before)
     };
@@ -322,7 +322,7 @@ fn tasks() -> (Vec<TaskView>, Duration) {
     (tasks, window)
 }
 
-fn task(looked: &Looked, busy_percent: f64) -> TaskView {
+fn task(looked: &TaskStats, busy_percent: f64) -> TaskView {
     let failure = looked.failure.as_ref();
     TaskView {
         name: looked.name.to_owned(),

@@ -23,7 +23,7 @@ use crate::base::limits::{
     LOG_SYNC_EVERY, LOG_TARGET_BYTES_MAX, LOG_TICK,
 };
 use crate::base::{flight, time};
-use crate::node::diagnostics::logs::shown::Shown;
+use crate::node::diagnostics::logs::shown::StderrWriter;
 use crate::proto::diagnostics::flood::{Flood, Verdict};
 use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::stamp::Stamp;
@@ -95,7 +95,7 @@ struct Inner {
     flood: Mutex<Flood<Site>>,
     /// What did not go into the book, ever.
     lost: AtomicU64,
-    shown: Mutex<Shown>,
+    shown: Mutex<StderrWriter>,
     /// Lines that standard error did not take.
     unshown: AtomicU64,
     written: watch::Sender<u64>,
@@ -190,7 +190,7 @@ impl Logs {
             filled: Condvar::new(),
             flood: Mutex::default(),
             lost: AtomicU64::new(0),
-            shown: Mutex::new(Shown::new()),
+            shown: Mutex::new(StderrWriter::new()),
             unshown: AtomicU64::new(0),
             written: watch::Sender::new(0),
             filter: Mutex::new(filter),

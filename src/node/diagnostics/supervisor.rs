@@ -31,7 +31,7 @@ mod watch;
 
 use marker::Marker;
 use service::Beat;
-use watch::{LastExit, Watched};
+use watch::{LastExit, WatchedWorker};
 
 /// Tells a process that it is the worker, and of which supervisor.
 pub const WORKER_OF: &str = "RINGFORT_WORKER_OF";
@@ -105,7 +105,7 @@ struct Supervisor<'a> {
 impl Supervisor<'_> {
     /// A worker from its start to its end.
     async fn one_life(&mut self) -> io::Result<Life> {
-        let mut watched = Watched::new(self.data);
+        let mut watched = WatchedWorker::new(self.data);
         let mut worker = watched.start(|deck| self.start(deck))?;
         let (status, asked_to_stop) = self.until_end(&mut worker, &mut watched).await?;
         let code = final_code(status, asked_to_stop);
@@ -136,7 +136,7 @@ impl Supervisor<'_> {
         command.spawn()
     }
 
-    fn next(&mut self, watched: &Watched) -> Next {
+    fn next(&mut self, watched: &WatchedWorker) -> Next {
         match self.lives.ended(watched.lived(), time::wall_ms()) {
             // Another one has the directory, and its addresses.
             Next::Rescue if !watched.holds() && self.is_in_use() => Next::Again(rescue_rules::pause(self.lives.ends())),
@@ -145,7 +145,7 @@ impl Supervisor<'_> {
     }
 
     /// Keeps the report about an end, and has it taken to other nodes.
-    fn note_end(&mut self, watched: &mut Watched, status: ExitStatus, asked_to_stop: bool, life: &Life) {
+    fn note_end(&mut self, watched: &mut WatchedWorker, status: ExitStatus, asked_to_stop: bool, life: &Life) {
         // Of an end that follows from one before others know the reason, and whoever may have another one's identity does not
         // speak in its name.
         let is_first = self.left.is_none() && !watched.holds();
@@ -185,7 +185,7 @@ impl Supervisor<'_> {
     }
 
     /// Waits for the worker's end; whether a stop was asked for before.
-    async fn until_end(&mut self, worker: &mut Child, watched: &mut Watched) -> io::Result<(ExitStatus, bool)> {
+    async fn until_end(&mut self, worker: &mut Child, watched: &mut WatchedWorker) -> io::Result<(ExitStatus, bool)> {
         let mut asked_to_stop = false;
         let mut tick = tokio::time::interval(WATCH_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

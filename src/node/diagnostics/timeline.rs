@@ -22,7 +22,7 @@ use crate::node::diagnostics::logs;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::crash::UNNOTED;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::{Event, Kind};
 use crate::proto::diagnostics::logline::Record;
 use crate::proto::diagnostics::logline::stamp::Stamp;
@@ -267,7 +267,12 @@ impl Node {
     }
 
     /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
-    pub(in crate::node) async fn changes_to_tell(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> Found {
+    pub(in crate::node) async fn changes_to_tell(
+        &self,
+        of: Option<NodeId>,
+        since_ms: u64,
+        until_ms: u64,
+    ) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.book_of_changes(), |node| self.box_of(node, TIMELINE_DIR));
         let read = worker::block("reading the timeline", move || {
             let (since, until) = (Stamp::of_ms(since_ms).0, Stamp::end_of_ms(until_ms).0);
@@ -279,18 +284,18 @@ impl Node {
         let lines = match (read, of) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
-            (Err(_), Some(_)) => return Found::Nothing,
+            (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
         };
         let recent = if of.is_none() { self.recent_changes(since_ms, until_ms) } else { Vec::new() };
         let all = with_recent(lines, recent);
         let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
-        Found::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())
+        DiagnosisResponse::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())
     }
 
     /// What this node saw change since then, oldest first.
     pub(in crate::node) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
         let told = self.changes_to_tell(None, since_ms, Filter::default().until_ms).await;
-        let Found::Timeline(told) = told else { return Vec::new() };
+        let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
         let mut entries = read_told(self.who().node, &told);
         entries.sort_by_key(|entry| entry.stamp);
         entries
@@ -320,7 +325,7 @@ impl Node {
         let (mut entries, mut unanswered) = (Vec::new(), BTreeMap::new());
         for said in self.ask_all(&wish(None)).await {
             match said.found {
-                Ok(Found::Timeline(told)) => entries.extend(read_told(said.node, &told)),
+                Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
                 Ok(_) => {
                     unanswered.insert(said.node, "its answer is not understood");
                 }
@@ -332,7 +337,7 @@ impl Node {
         // What is kept of those who are gone, by whom ever.
         for node in unanswered.keys() {
             for said in self.ask_all(&wish(Some(*node))).await {
-                if let Ok(Found::Timeline(told)) = said.found {
+                if let Ok(DiagnosisResponse::Timeline(told)) = said.found {
                     entries.extend(read_told(*node, &told));
                 }
             }

@@ -9,18 +9,18 @@ use crate::base::limits::{ASKERS_MIN, ASKERS_SAMPLED, ASKERS_SHOWN, ASKERS_TOLD_
 use crate::base::time;
 use crate::node::Node;
 use crate::node::access::Caller;
-use crate::proto::diagnostics::top_clients::{Asker, Askers, Lately};
+use crate::proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
 
 /// What was counted.
 #[derive(Default)]
 pub struct Counted {
     requests: AtomicU64,
-    askers: Mutex<Askers>,
+    askers: Mutex<ClientCounts>,
 }
 
 /// Somebody who asked much in the last minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AskerView {
+pub struct ClientView {
     /// The address; `local` through the control socket.
     pub from: String,
     /// The token's or user's name.
@@ -38,18 +38,18 @@ impl Node {
         if !counted.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {
             return;
         }
-        let asker = Asker { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
+        let asker = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
         counted.askers.lock().note(asker, time::steady_ms().0);
     }
 
     /// Who asked most in the last minute, where that is something to speak of.
-    pub(in crate::node) fn askers(&self) -> Vec<AskerView> {
+    pub(in crate::node) fn askers(&self) -> Vec<ClientView> {
         let mut askers = self.0.askers.askers.lock();
-        let Lately { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
+        let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
         if all.saturating_mul(ASKERS_SAMPLED) < ASKERS_MIN {
             return Vec::new();
         }
-        let view = |(asker, count): (Asker, u64)| AskerView {
+        let view = |(asker, count): (Client, u64)| ClientView {
             from: asker.from.map_or_else(|| "local".to_owned(), |from| from.to_string()),
             name: asker.name.to_string(),
             requests: count.saturating_mul(ASKERS_SAMPLED),
@@ -64,8 +64,8 @@ impl Node {
     }
 }
 
-fn in_words(most: &AskerView) -> String {
-    let AskerView { from, name, requests, percent } = most;
+fn in_words(most: &ClientView) -> String {
+    let ClientView { from, name, requests, percent } = most;
     let per_s = requests / ASKERS_WINDOW.as_secs();
     format!(
         " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, {per_s} requests a \
@@ -75,11 +75,11 @@ fn in_words(most: &AskerView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{AskerView, in_words};
+    use super::{ClientView, in_words};
 
     #[test]
     fn who_asks_most_is_said_with_the_rate() {
-        let most = AskerView { from: "10.0.0.7".into(), name: "meters".into(), requests: 90_000, percent: 93 };
+        let most = ClientView { from: "10.0.0.7".into(), name: "meters".into(), requests: 90_000, percent: 93 };
         let words = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
         assert_eq!(in_words(&most), words);
     }

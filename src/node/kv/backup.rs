@@ -25,7 +25,7 @@ const PIECES_AHEAD: usize = 2;
 
 /// A file with a backup on the disk of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Kept {
+pub struct BackupFile {
     pub name: String,
     pub bytes: u64,
     pub at: String,

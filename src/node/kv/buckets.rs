@@ -9,7 +9,7 @@ use crate::proto::kv::bucket::{Class, Definition, Kind};
 
 /// A wish for a bucket: what is not named stays as it is, or is the default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct BucketWish {
+pub struct BucketOptions {
     /// How concurrent writes are settled.
     pub kind: Option<Kind>,
     pub n: Option<u8>,
@@ -49,7 +49,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn put_bucket(&self, caller: &Caller, name: &str, wish: BucketWish) -> Result<bool, NodeError> {
+    pub async fn put_bucket(&self, caller: &Caller, name: &str, wish: BucketOptions) -> Result<bool, NodeError> {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.
         self.0.consensus.catch_up().await?;
@@ -79,7 +79,7 @@ impl Node {
 impl Definition {
     /// This definition with a wish fulfilled. A smaller `n` takes `r` and `w` down to a majority with it where the wish
     /// does not name them.
-    fn with(mut self, wish: &BucketWish) -> Self {
+    fn with(mut self, wish: &BucketOptions) -> Self {
         if let Some(n) = wish.n {
             let majority = n / 2 + 1;
             self = Self { n, r: majority, w: majority, ..self };
@@ -97,14 +97,14 @@ impl Definition {
 
 #[cfg(test)]
 mod tests {
-    use super::BucketWish;
+    use super::BucketOptions;
     use crate::proto::kv::bucket::Definition;
 
     #[test]
     fn a_wish_for_fewer_replicas_brings_their_majority() {
-        let one = Definition::default().with(&BucketWish { n: Some(1), ..BucketWish::default() });
+        let one = Definition::default().with(&BucketOptions { n: Some(1), ..BucketOptions::default() });
         assert_eq!((one.n, one.r, one.w), (1, 1, 1));
-        let five = Definition::default().with(&BucketWish { n: Some(5), w: Some(4), ..BucketWish::default() });
+        let five = Definition::default().with(&BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
         assert!(one.check().is_ok() && five.check().is_ok());
     }

@@ -15,7 +15,7 @@ use crate::node::diagnostics::drill;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
 use crate::node::kv::export::columns::Columns;
-use crate::node::kv::export::table::Dress;
+use crate::node::kv::export::table::CsvStyle;
 use crate::node::kv::import::exported;
 use crate::node::kv::list::Range;
 use crate::node::kv::list::walk::{Ready, Walk};
@@ -45,7 +45,7 @@ pub enum Form {
     /// One JSON value a line, with everything that an import needs.
     Ndjson,
     /// Columns with a header row.
-    Csv(Dress),
+    Csv(CsvStyle),
 }
 
 impl Node {
@@ -171,7 +171,7 @@ enum Text {
     },
     Table {
         columns: Columns,
-        dress: Dress,
+        dress: CsvStyle,
     },
 }
 

@@ -19,7 +19,7 @@ use crate::base::{rng, time};
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
-use crate::node::kv::buckets::BucketWish;
+use crate::node::kv::buckets::BucketOptions;
 use crate::node::kv::import::rows::{Entry, Format, Row, Rows, Shape};
 use crate::node::kv::import::storing::{Progress, Storing};
 use crate::node::kv::requests::ExistingRow;
@@ -312,11 +312,11 @@ impl Survey {
     }
 
     /// How the bucket is made where it is missing.
-    fn wish(&self) -> BucketWish {
+    fn wish(&self) -> BucketOptions {
         let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
-            None => BucketWish { kind: Some(kind), ..BucketWish::default() },
-            Some(Definition { kind, n, r, w, ttl_ms, class }) => BucketWish {
+            None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
+            Some(Definition { kind, n, r, w, ttl_ms, class }) => BucketOptions {
                 kind: Some(*kind),
                 n: Some(*n),
                 r: Some(*r),

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::base::id::NodeId;
 use crate::node::access::certificate::Authority;
 use crate::node::cluster::join;
-use crate::node::open::BirthError;
+use crate::node::open::NodeOpenError;
 use crate::proto::cluster::invite::JoinToken;
 use crate::proto::control;
 use crate::store::identity::Identity;
@@ -17,7 +17,7 @@ pub(super) async fn others_there(
     known: &Identity,
     identity_dir: &Path,
     token: Option<&JoinToken>,
-) -> Result<BTreeSet<NodeId>, BirthError> {
+) -> Result<BTreeSet<NodeId>, NodeOpenError> {
     let Some(token) = token else { return Ok(BTreeSet::new()) };
     if token.authority != Authority::read(identity_dir)?.sha256 {
         // It is refused later on.
@@ -25,7 +25,7 @@ pub(super) async fn others_there(
     }
     let there = join::who_is_there(token).await;
     match there.iter().find(|(node, _)| **node == known.node) {
-        Some((node, at)) => Err(BirthError::Double { node: *node, at: at.clone() }),
+        Some((node, at)) => Err(NodeOpenError::Double { node: *node, at: at.clone() }),
         None => Ok(there.into_keys().collect()),
     }
 }
@@ -35,7 +35,7 @@ pub(super) fn refuse_to_be_outgrown(
     me: NodeId,
     others: &BTreeSet<NodeId>,
     state: &control::State,
-) -> Result<(), BirthError> {
+) -> Result<(), NodeOpenError> {
     let is_alone = state.members.keys().all(|node| *node == me);
-    others.first().filter(|_| is_alone).map_or(Ok(()), |other| Err(BirthError::Outgrown(*other)))
+    others.first().filter(|_| is_alone).map_or(Ok(()), |other| Err(NodeOpenError::Outgrown(*other)))
 }

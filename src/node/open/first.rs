@@ -4,23 +4,23 @@ use crate::base::limits::JOIN_STATE_REMINDER;
 use crate::base::{rng, time};
 use crate::control::consensus::Consensus as _;
 use crate::control::group::Group;
-use crate::node::open::BirthError;
+use crate::node::open::NodeOpenError;
 use crate::proto::control;
 use crate::proto::control::Command;
 use crate::store::identity::Identity;
 
 /// The cluster's first command, where it was not given yet.
-pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, BirthError> {
+pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
     if let Some(birth) = group.state().birth.clone() {
         return Ok(birth);
     }
     if identity.joined {
         return Ok(first_state(group).await);
     }
-    let context_secret = rng::array().map_err(|source| BirthError::Io { doing: "asking for randomness", source })?;
+    let context_secret = rng::array().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
     let birth =
         control::Birth { cluster: identity.cluster, node: identity.node, at_ms: time::wall_ms(), context_secret };
-    group.propose(Command::Begin(birth.clone())).await.map_err(BirthError::Begin)?;
+    group.propose(Command::Begin(birth.clone())).await.map_err(NodeOpenError::Begin)?;
     Ok(birth)
 }
 

@@ -23,7 +23,7 @@ use crate::node::{Node, worker};
 use crate::proto::control::Command;
 use crate::proto::control::members::MemberState;
 use crate::proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::store::slots;
 use crate::store::slots::{Slots, Trial};
 
@@ -204,7 +204,7 @@ impl Node {
         let mut offset = 0;
         while offset < wanted.bytes {
             let wish = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
-            let Ok(Found::ReleasePiece(piece)) = self.ask_one(from, &wish).await else { return Ok(false) };
+            let Ok(DiagnosisResponse::ReleasePiece(piece)) = self.ask_one(from, &wish).await else { return Ok(false) };
             if piece.0.is_empty() {
                 return Ok(false);
             }
@@ -220,11 +220,11 @@ impl Node {
     }
 
     /// A piece of the signed file for another machine; nothing where it is not here.
-    pub(in crate::node) async fn release_piece(&self, release: String, offset: u64) -> Found {
+    pub(in crate::node) async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
         let data = self.0.data_dir.clone();
         // Another name may lead anywhere.
         if !release::is_one(&release) {
-            return Found::Nothing;
+            return DiagnosisResponse::Nothing;
         }
         let read = move || {
             let directory = slots::directory(&data, &release);
@@ -238,7 +238,7 @@ impl Node {
         };
         worker::block("reading a release", read)
             .await
-            .map_or(Found::Nothing, |piece| Found::ReleasePiece(Blob(piece.into())))
+            .map_or(DiagnosisResponse::Nothing, |piece| DiagnosisResponse::ReleasePiece(Blob(piece.into())))
     }
 
     /// Has the new program read the configuration and the files of this machine, before anything stops.

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::watch;
 
 use super::{block, keep, name, spawn};
-use crate::base::tasks::{Kind, Looked};
+use crate::base::tasks::{Kind, TaskStats};
 use crate::base::{tasks, time};
 use crate::node::error::NodeError;
 
-fn looked(name: &str) -> Looked {
+fn looked(name: &str) -> TaskStats {
     tasks::look().into_iter().find(|looked| looked.name == name).unwrap()
 }
 

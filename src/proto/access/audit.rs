@@ -221,7 +221,7 @@ impl Log {
 
 /// An entry as documents carry it: with everything that its hash is made of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shown {
+pub struct EntryDocument {
     /// From 1, without gaps.
     pub seq: u64,
     /// When, for people.
@@ -240,7 +240,7 @@ pub struct Shown {
     pub hash: String,
 }
 
-impl Shown {
+impl EntryDocument {
     /// An entry behind one with this hash.
     #[must_use]
     pub fn new(before: &[u8; 32], entry: &Entry) -> Self {

@@ -234,7 +234,7 @@ impl Doubt {
 /// it, by a majority that has all that was ever committed; and an entry of the leader's own term has all of that before it.
 /// Where another voter is gone for ever too, two of three are lost: that is an operator's matter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Pledge {
+pub enum VoteGuard {
     /// It does not know yet whether it keeps what it promised.
     Asking,
     /// It does not; and it does not know the terms of all others yet.
@@ -249,7 +249,7 @@ pub enum Pledge {
     Kept,
 }
 
-impl Pledge {
+impl VoteGuard {
     /// Whether it may vote, stand, and say that it hears no leader.
     #[must_use]
     pub fn may_vote(self) -> bool {
@@ -280,7 +280,7 @@ impl Pledge {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Doubt, DurablePositions, Gap, Memory, Pledge, Reach, Remembered, Verdict};
+    use super::{Doubt, DurablePositions, Gap, Memory, Reach, Remembered, Verdict, VoteGuard};
     use crate::base::id::NodeId;
 
     const A: NodeId = NodeId(1);
@@ -360,13 +360,20 @@ mod tests {
 
     #[test]
     fn a_voter_that_forgot_takes_entries_above_all_terms_first_and_votes_when_it_has_one_of_them() {
-        for (pledge, term) in [(Pledge::Asking, 9), (Pledge::Broken, 9), (Pledge::CatchingUp { floor: 5 }, 4)] {
+        for (pledge, term) in [(VoteGuard::Asking, 9), (VoteGuard::Broken, 9), (VoteGuard::CatchingUp { floor: 5 }, 4)]
+        {
             assert!(!pledge.may_vote() && !pledge.may_take(term));
         }
-        let pledge = Pledge::CatchingUp { floor: 5 };
+        let pledge = VoteGuard::CatchingUp { floor: 5 };
         assert!(pledge.may_take(5) && !pledge.may_vote());
-        assert_eq!((pledge.after(None), pledge.after(Some(4)), pledge.after(Some(5))), (pledge, pledge, Pledge::Kept));
-        assert_eq!((Pledge::Asking.after(Some(9)), Pledge::Broken.after(Some(9))), (Pledge::Asking, Pledge::Broken));
-        assert!(Pledge::Kept.may_vote() && Pledge::Kept.may_take(0));
+        assert_eq!(
+            (pledge.after(None), pledge.after(Some(4)), pledge.after(Some(5))),
+            (pledge, pledge, VoteGuard::Kept)
+        );
+        assert_eq!(
+            (VoteGuard::Asking.after(Some(9)), VoteGuard::Broken.after(Some(9))),
+            (VoteGuard::Asking, VoteGuard::Broken)
+        );
+        assert!(VoteGuard::Kept.may_vote() && VoteGuard::Kept.may_take(0));
     }
 }

@@ -16,7 +16,7 @@ const WELCOME: &[u8] = b"welcome";
 
 /// May I come in?
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Knock {
+pub struct JoinRequest {
     pub secret: [u8; 32],
     /// Made by the machine once: who asks again after a lost answer is told by it.
     pub nonce: [u8; 32],
@@ -54,7 +54,7 @@ pub struct Admitted {
 
 /// What is answered.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Welcome {
+pub enum JoinResponse {
     Admitted(Box<Admitted>),
     /// No, for ever: in words.
     Refused(String),
@@ -62,14 +62,14 @@ pub enum Welcome {
     Later(String),
 }
 
-impl Knock {
+impl JoinRequest {
     /// Bytes for the wire.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, KNOCK, self)
     }
 
-    /// Reverses [`Knock::encode`].
+    /// Reverses [`JoinRequest::encode`].
     ///
     /// # Errors
     /// The bytes are no knock.
@@ -78,14 +78,14 @@ impl Knock {
     }
 }
 
-impl Welcome {
+impl JoinResponse {
     /// Bytes for the wire.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, WELCOME, self)
     }
 
-    /// Reverses [`Welcome::encode`].
+    /// Reverses [`JoinResponse::encode`].
     ///
     /// # Errors
     /// The bytes are no answer to a knock.

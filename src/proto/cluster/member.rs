@@ -21,7 +21,7 @@ use crate::base::limits::{
     MEMBER_BEAT, MEMBER_MESSAGES_WAITING_MAX, PROBE_ANSWER, PROBE_EVERY, SUSPICION, SWIM_PACKET_BYTES,
 };
 use crate::base::time::millis;
-use crate::proto::cluster::member::clock::{Chance, Timers};
+use crate::proto::cluster::member::clock::{SeededRng, Timers};
 use crate::proto::cluster::member::identity::Id;
 use crate::proto::cluster::member::view::{Link, PeerState, Sight, Status};
 use crate::proto::cluster::member::words::{Goodbye, Ignored, News, Record};
@@ -94,7 +94,7 @@ impl Runtime<Id> for Out {
     }
 }
 
-type Swim = Foca<Id, PostcardCodec, Chance, NoCustomBroadcast>;
+type Swim = Foca<Id, PostcardCodec, SeededRng, NoCustomBroadcast>;
 
 /// One node's membership.
 pub struct Membership {
@@ -102,7 +102,7 @@ pub struct Membership {
     swim: Swim,
     out: Out,
     timers: Timers,
-    chance: Chance,
+    chance: SeededRng,
     peers: BTreeMap<NodeId, Peer>,
     record: Record,
     effects: VecDeque<Effect>,
@@ -124,10 +124,10 @@ impl Membership {
         let id = Id { node, start, bump: 0 };
         Self {
             setup,
-            swim: Foca::new(id, config(0), Chance(seed), PostcardCodec),
+            swim: Foca::new(id, config(0), SeededRng(seed), PostcardCodec),
             out: Out::default(),
             timers: Timers::default(),
-            chance: Chance(!seed),
+            chance: SeededRng(!seed),
             peers: BTreeMap::new(),
             record: Record { start, seq: 1, goodbye: None, news: News::default() },
             effects: VecDeque::new(),

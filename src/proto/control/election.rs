@@ -24,7 +24,7 @@ pub enum Step {
 
 /// A question that waits for answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Asked {
+struct PreVote {
     attempt: u64,
     hear_none: BTreeSet<NodeId>,
 }
@@ -39,7 +39,7 @@ pub struct ElectionTimer {
     since_ms: u64,
     patience_ms: u64,
     attempts: u64,
-    asked: Option<Asked>,
+    asked: Option<PreVote>,
 }
 
 impl ElectionTimer {
@@ -92,7 +92,7 @@ impl ElectionTimer {
             return None;
         }
         self.attempts += 1;
-        self.asked = Some(Asked { attempt: self.attempts, hear_none: BTreeSet::from([self.me]) });
+        self.asked = Some(PreVote { attempt: self.attempts, hear_none: BTreeSet::from([self.me]) });
         // Should too few answer: sooner than the first time, as nobody was heard for long already.
         self.wait_with(now_ms, self.lease_ms / 4, draw);
         Some(Step::Ask { attempt: self.attempts })

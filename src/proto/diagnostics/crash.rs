@@ -4,7 +4,7 @@
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::base::flight::{Doing, cut};
+use crate::base::flight::{WorkInProgress, cut};
 use crate::base::id::NodeId;
 use crate::base::limits::{
     CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_EVENTS, CRASH_LINE_BYTES, CRASH_LOG_LINES, CRASH_ROWS,
@@ -185,7 +185,7 @@ pub struct Report {
     pub members: Vec<String>,
     /// What it was doing, by kind of request.
     #[serde(default)]
-    pub doing: Vec<Doing>,
+    pub doing: Vec<WorkInProgress>,
     /// Its threads and what each waited for, where they could be looked at.
     #[serde(default)]
     pub threads: Vec<String>,

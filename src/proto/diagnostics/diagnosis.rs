@@ -23,7 +23,7 @@ pub enum DiagnosisRequest {
     /// Keep this report of mine: its JSON.
     KeepCrash(Blob),
     Inside,
-    Lines(Box<LinesWish>),
+    Lines(Box<LinesRequest>),
     /// How far do you keep this book of mine?
     BookEnd {
         book: String,
@@ -79,7 +79,7 @@ pub enum DiagnosisRequest {
 
 /// Lines that are looked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LinesWish {
+pub struct LinesRequest {
     /// Of this node, from the black box; of the asked one itself where none is named.
     pub of: Option<NodeId>,
     pub search: Search,
@@ -107,7 +107,7 @@ pub struct LinesFound {
 
 /// What is answered. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Found {
+pub enum DiagnosisResponse {
     /// Reports in short, a JSON object each.
     Crashes(Vec<Blob>),
     /// A whole report, where it is kept here.

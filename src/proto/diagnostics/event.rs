@@ -16,14 +16,14 @@ mod tests;
 
 /// What is seen at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Scene {
+pub struct ClusterSnapshot {
     /// Nodes that were ever let in and are not forgotten.
-    pub members: BTreeMap<NodeId, MemberSeen>,
+    pub members: BTreeMap<NodeId, MemberSnapshot>,
     /// Who owns what, in short.
-    pub layout: LayoutSeen,
+    pub layout: LayoutSnapshot,
     /// The number of the plan that waits.
     pub staged: Option<u64>,
-    pub alarms: BTreeMap<Key, AlarmSeen>,
+    pub alarms: BTreeMap<Key, AlarmSnapshot>,
     /// When it is seen, in wall milliseconds: how long an alarm stood is told of.
     pub at_ms: u64,
     /// Who orders changes of the control state, in which term; the last one known where there is none.
@@ -35,7 +35,7 @@ pub struct Scene {
 
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberSeen {
+pub struct MemberSnapshot {
     pub name: String,
     /// How far its part in the cluster goes.
     pub part: MemberState,
@@ -48,7 +48,7 @@ pub struct MemberSeen {
 
 /// The layout in short.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct LayoutSeen {
+pub struct LayoutSnapshot {
     /// The version in which it was last decided who is to own what.
     pub planned: u64,
     pub settled: usize,
@@ -244,7 +244,7 @@ impl Event {
 
 /// What happened between two looks, members first: what follows is often their doing.
 #[must_use]
-pub fn between(before: &Scene, after: &Scene) -> Vec<Event> {
+pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
     for (node, now) in &after.members {
         member(*node, before.members.get(node), now, &mut events);
@@ -256,7 +256,7 @@ pub fn between(before: &Scene, after: &Scene) -> Vec<Event> {
     events
 }
 
-fn control(before: &Scene, after: &Scene, events: &mut Vec<Event>) {
+fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
         && was != now
     {
@@ -333,8 +333,8 @@ impl Repairs {
     }
 }
 
-fn member(node: NodeId, was: Option<&MemberSeen>, now: &MemberSeen, events: &mut Vec<Event>) {
-    let MemberSeen { name, part, addresses, status, reason, drained } = now;
+fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
+    let MemberSnapshot { name, part, addresses, status, reason, drained } = now;
     let mut tell = |kind, text: String| events.push(Event::of_node(kind, node, format!("node {node} ({name}) {text}")));
     let part_was = was.map(|was| was.part);
     match part {
@@ -353,7 +353,7 @@ fn member(node: NodeId, was: Option<&MemberSeen>, now: &MemberSeen, events: &mut
     if part_was.is_none_or(|was| was == MemberState::Removed) {
         tell(Kind::MemberJoined, "joined the cluster".to_owned());
     }
-    let is_known = |was: &&MemberSeen| !was.addresses.is_empty() && was.part != MemberState::Removed;
+    let is_known = |was: &&MemberSnapshot| !was.addresses.is_empty() && was.part != MemberState::Removed;
     if let Some(was) = was.filter(is_known).filter(|was| was.addresses != *addresses) {
         let list = |addresses: &[String]| addresses.join(", ");
         tell(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
@@ -377,7 +377,7 @@ fn member(node: NodeId, was: Option<&MemberSeen>, now: &MemberSeen, events: &mut
     }
 }
 
-fn plan(before: &Scene, after: &Scene, events: &mut Vec<Event>) {
+fn plan(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     match (before.staged, after.staged) {
         (was, Some(number)) if was != Some(number) => {
             let text = format!("plan {number} waits to be committed");
@@ -390,13 +390,13 @@ fn plan(before: &Scene, after: &Scene, events: &mut Vec<Event>) {
     }
 }
 
-fn layout(was: LayoutSeen, now: LayoutSeen, events: &mut Vec<Event>) {
-    let LayoutSeen { planned, settled, both, read_next } = now;
+fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
+    let LayoutSnapshot { planned, settled, both, read_next } = now;
     if was.planned != planned {
         let text = format!("data is distributed anew, in layout version {planned}");
         events.push(Event { epoch: planned, ..Event::of_all(Kind::LayoutCommitted, text) });
     }
-    let phases = |seen: LayoutSeen| (seen.both > 0, seen.read_next > 0);
+    let phases = |seen: LayoutSnapshot| (seen.both > 0, seen.read_next > 0);
     let moves = both + read_next > 0;
     if moves && phases(was) != phases(now) {
         let text = format!(
@@ -411,18 +411,18 @@ fn layout(was: LayoutSeen, now: LayoutSeen, events: &mut Vec<Event>) {
     }
 }
 
-fn alarms(before: &Scene, after: &Scene, events: &mut Vec<Event>) {
+fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let of = |kind, key: &Key, text: String| {
         let (node, code) = (key.subject.node(), Some(key.code.name()));
         Event { node, code, ..Event::of_all(kind, text) }
     };
     let new = after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key));
     events.extend(
-        new.map(|(key, AlarmSeen { cause, to_do, .. })| of(Kind::AlarmRaised, key, format!("{cause} {to_do}"))),
+        new.map(|(key, AlarmSnapshot { cause, to_do, .. })| of(Kind::AlarmRaised, key, format!("{cause} {to_do}"))),
     );
     let over = before.alarms.iter().filter(|(key, _)| !after.alarms.contains_key(key));
     // Without what to do: there is nothing to do any more.
-    let ended = |(key, seen): (&Key, &AlarmSeen)| {
+    let ended = |(key, seen): (&Key, &AlarmSnapshot)| {
         let stood = lasting(after.at_ms.saturating_sub(seen.since_ms));
         of(Kind::AlarmCleared, key, format!("Over after {stood}: {}", seen.cause))
     };
@@ -443,7 +443,7 @@ pub fn lasting(ms: u64) -> String {
 
 /// An alarm as it stood at a look.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AlarmSeen {
+pub struct AlarmSnapshot {
     /// Since when, in wall milliseconds.
     pub since_ms: u64,
     pub cause: String,
@@ -462,7 +462,7 @@ pub struct NumberedEvent {
 
 /// The last events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Kept {
+pub struct RecentEvents {
     last: u64,
     events: VecDeque<NumberedEvent>,
 }
@@ -475,7 +475,7 @@ pub struct Rest {
     pub events: Vec<NumberedEvent>,
 }
 
-impl Kept {
+impl RecentEvents {
     /// Adds one; the oldest goes where there are too many.
     pub fn push(&mut self, at_ms: u64, event: Event) {
         self.last += 1;

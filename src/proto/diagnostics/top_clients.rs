@@ -10,7 +10,7 @@ use crate::base::time::millis;
 
 /// Somebody who asks: from there, by that name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Asker {
+pub struct Client {
     /// Where from; none through the control socket.
     pub from: Option<IpAddr>,
     /// Of the token or user.
@@ -19,7 +19,7 @@ pub struct Asker {
 
 /// Requests of the last [`ASKERS_WINDOW`] by who asked.
 #[derive(Debug, Clone, Default)]
-pub struct Askers {
+pub struct ClientCounts {
     steps: VecDeque<Step>,
 }
 
@@ -28,20 +28,20 @@ struct Step {
     began_ms: u64,
     all: u64,
     /// After Misra and Gries: who does not fit takes one from each that is there.
-    by: BTreeMap<Asker, u64>,
+    by: BTreeMap<Client, u64>,
 }
 
 /// Who asked how much.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lately {
+pub struct TopClients {
     pub all: u64,
     /// Those who asked most, most first, with how much at least.
-    pub most: Vec<(Asker, u64)>,
+    pub most: Vec<(Client, u64)>,
 }
 
-impl Askers {
+impl ClientCounts {
     /// Somebody asked.
-    pub fn note(&mut self, asker: Asker, now_ms: u64) {
+    pub fn note(&mut self, asker: Client, now_ms: u64) {
         self.look(now_ms);
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ASKERS_STEP);
         if self.steps.back().is_none_or(is_new) {
@@ -71,31 +71,31 @@ impl Askers {
 
     /// So many of those who asked most.
     #[must_use]
-    pub fn lately(&mut self, count: usize, now_ms: u64) -> Lately {
+    pub fn lately(&mut self, count: usize, now_ms: u64) -> TopClients {
         self.look(now_ms);
-        let mut sums: BTreeMap<&Asker, u64> = BTreeMap::new();
+        let mut sums: BTreeMap<&Client, u64> = BTreeMap::new();
         for (asker, count) in self.steps.iter().flat_map(|step| &step.by) {
             *sums.entry(asker).or_default() += count;
         }
         let mut most: Vec<_> = sums.into_iter().map(|(asker, count)| (asker.clone(), count)).collect();
         most.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         most.truncate(count);
-        Lately { all: self.steps.iter().map(|step| step.all).sum(), most }
+        TopClients { all: self.steps.iter().map(|step| step.all).sum(), most }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Asker, Askers};
+    use super::{Client, ClientCounts};
     use crate::base::limits::ASKERS_KEPT;
 
-    fn asker(number: u32) -> Asker {
-        Asker { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }
+    fn asker(number: u32) -> Client {
+        Client { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }
     }
 
     #[test]
     fn whoever_asks_much_is_found_among_very_many_and_in_bounded_room() {
-        let mut askers = Askers::default();
+        let mut askers = ClientCounts::default();
         // Of ten requests one is of the wild one, the others are each of another device.
         for at in 0..50_000_u32 {
             let from = if at % 10 == 0 { 7 } else { 1_000 + at };
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn what_is_over_is_forgotten() {
-        let mut askers = Askers::default();
+        let mut askers = ClientCounts::default();
         (0..100).for_each(|at| askers.note(asker(1), at));
         (0..20).for_each(|at| askers.note(asker(2), 30_000 + at));
         assert_eq!(askers.lately(1, 59_999).most, [(asker(1), 100)]);

@@ -62,7 +62,7 @@ impl Default for Want {
 }
 
 /// Decides further, by what lines say.
-pub trait Sieve {
+pub trait LineFilter {
     /// Whether a line that is looked for may be in these bytes, which are many lines. Saves looking at each.
     fn may_be_in(&self, block: &[u8]) -> bool;
     /// Whether this line is looked for.
@@ -73,7 +73,7 @@ pub trait Sieve {
 #[derive(Debug, Clone, Copy)]
 pub struct Everything;
 
-impl Sieve for Everything {
+impl LineFilter for Everything {
     fn may_be_in(&self, _block: &[u8]) -> bool {
         true
     }
@@ -127,7 +127,7 @@ impl Reader {
     ///
     /// # Errors
     /// Of the operating system.
-    pub fn page(&self, place: ReadFrom, want: &Want, sieve: &dyn Sieve) -> io::Result<Page> {
+    pub fn page(&self, place: ReadFrom, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
         let bases = bases(&self.dir)?;
         let first = bases.first().copied().unwrap_or_default();
         let mut page = Page::default();
@@ -188,7 +188,7 @@ impl Reader {
     }
 
     /// Goes through a segment. Whether to go on with the next.
-    fn forward(&self, base: u64, want: &Want, sieve: &dyn Sieve, page: &mut Page) -> io::Result<bool> {
+    fn forward(&self, base: u64, want: &Want, sieve: &dyn LineFilter, page: &mut Page) -> io::Result<bool> {
         let Some((log, blocks)) = self.segment(base)? else { return Ok(true) };
         for block in blocks {
             if base + u64::from(block.end()) <= page.next {
@@ -215,7 +215,7 @@ impl Reader {
         Ok(true)
     }
 
-    fn backward(&self, base: u64, want: &Want, sieve: &dyn Sieve, page: &mut Page) -> io::Result<bool> {
+    fn backward(&self, base: u64, want: &Want, sieve: &dyn LineFilter, page: &mut Page) -> io::Result<bool> {
         let Some((log, blocks)) = self.segment(base)? else { return Ok(true) };
         for block in blocks.into_iter().rev() {
             if base + u64::from(block.offset) >= page.next {
@@ -243,7 +243,7 @@ impl Reader {
         Ok(true)
     }
 
-    fn take(&self, position: u64, line: &[u8], want: &Want, sieve: &dyn Sieve, page: &mut Page) {
+    fn take(&self, position: u64, line: &[u8], want: &Want, sieve: &dyn LineFilter, page: &mut Page) {
         let Some(mark) = (self.read)(line) else {
             page.damaged += 1;
             return;
@@ -270,7 +270,13 @@ impl Reader {
     }
 
     /// The lines of a block; `None` where what is looked for is not in it.
-    fn read_block(&self, log: &File, block: &Block, want: &Want, sieve: &dyn Sieve) -> io::Result<Option<Vec<u8>>> {
+    fn read_block(
+        &self,
+        log: &File,
+        block: &Block,
+        want: &Want,
+        sieve: &dyn LineFilter,
+    ) -> io::Result<Option<Vec<u8>>> {
         // Where it is not known what is in a block, it has no lines by its own count.
         if block.lines > 0 && !may_hold(block, want) {
             return Ok(None);

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use super::read::{Everything, Page, ReadFrom, Reader, Sieve, Want};
+use super::read::{Everything, LineFilter, Page, ReadFrom, Reader, Want};
 use super::{Bounds, Mark, Writer, read};
 use crate::base::time;
 
@@ -188,7 +188,7 @@ fn who_follows_gets_each_line_once_while_another_appends() {
 #[test]
 fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
     struct Never;
-    impl Sieve for Never {
+    impl LineFilter for Never {
         fn may_be_in(&self, _block: &[u8]) -> bool {
             true
         }

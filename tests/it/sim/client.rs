@@ -15,7 +15,7 @@ pub const TRIES: u32 = 3;
 
 /// What a device wants.
 #[derive(Debug, Clone)]
-pub enum Wish {
+pub enum Intent {
     /// A quorum read.
     Read,
     /// A new value, in place of what it has seen.
@@ -30,7 +30,7 @@ pub struct Doing {
     /// The key's number.
     pub place: usize,
     /// What.
-    pub wish: Wish,
+    pub wish: Intent,
     /// Its id, the same in every try.
     pub op: OpId,
     /// What it says it has seen.
@@ -69,13 +69,13 @@ impl Client {
         let place = keys.start + rng.below(keys.len() as u64) as usize;
         let seen = self.seen[place].clone();
         let (wish, basis) = match rng.below(20) {
-            0..9 => (Wish::Read, None),
-            9..12 => (Wish::Put, seen),
-            12..15 if !tombstones => (Wish::Put, seen),
-            12..18 if tombstones && seen.is_some() => (Wish::Delete, seen),
-            15..18 => (Wish::Put, None),
-            _ if seen.is_some() => (Wish::Delete, seen),
-            _ => (Wish::Put, None),
+            0..9 => (Intent::Read, None),
+            9..12 => (Intent::Put, seen),
+            12..15 if !tombstones => (Intent::Put, seen),
+            12..18 if tombstones && seen.is_some() => (Intent::Delete, seen),
+            15..18 => (Intent::Put, None),
+            _ if seen.is_some() => (Intent::Delete, seen),
+            _ => (Intent::Put, None),
         };
         // A name is promised to be remembered for longer than tombstones are kept here.
         let keyed = rng.chance(300_000) && !tombstones;

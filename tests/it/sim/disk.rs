@@ -7,15 +7,15 @@ use std::sync::Arc;
 use crate::proto::kv::object::Object;
 
 /// A key of this world by its number.
-pub type Place = u16;
+pub type KeyId = u16;
 
 /// What is written.
 #[derive(Debug, Clone)]
 pub enum Record {
     /// A place holds this now.
-    Object(Place, Arc<Object>),
+    Object(KeyId, Arc<Object>),
     /// A place is empty.
-    Forgotten(Place),
+    Forgotten(KeyId),
     /// Nothing: when it is durable, so is what was before.
     Barrier,
 }
@@ -85,7 +85,7 @@ impl Disk {
     }
 
     /// Whether the newest of a place is durable.
-    pub fn is_durable(&self, place: Place) -> bool {
+    pub fn is_durable(&self, place: KeyId) -> bool {
         let of = |content: &Content| content.objects[usize::from(place)].as_ref().map(Arc::as_ptr);
         of(&self.newest) == of(&self.durable)
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::base::id::{Incarnation, NodeId, PartitionId};
 use crate::base::limits::MEMORY_GRACE;
 use crate::control::{Change, View};
-use crate::disk::{Disk, Place, Record};
+use crate::disk::{Disk, KeyId, Record};
 use crate::faults::Fault;
 use crate::io::{Event, Io, host_of, node_of};
 use crate::marks::{MarksFile, Note};
@@ -45,7 +45,7 @@ pub enum Then {
         /// Its job.
         job: u64,
         /// The key.
-        place: Place,
+        place: KeyId,
         /// The number that it gave.
         round: u32,
     },
@@ -84,9 +84,9 @@ pub enum Then {
         /// The question that brought the digests.
         question: u64,
         /// Places at which something else stands.
-        differing: Vec<Place>,
+        differing: Vec<KeyId>,
         /// The last of the page.
-        last: Option<Place>,
+        last: Option<KeyId>,
         /// More follow.
         more: bool,
     },
@@ -103,7 +103,7 @@ pub struct Node {
     /// and what it has to remember of its part in the ring.
     pub marks: MarksFile,
     /// Who missed what; the marks know only in which slots.
-    pub hints: BTreeSet<(NodeId, Place)>,
+    pub hints: BTreeSet<(NodeId, KeyId)>,
     /// The node in its present life.
     pub actor: Actor,
     /// Dots minted in this life, by partition.
@@ -198,7 +198,7 @@ impl Node {
         io.queue.after(delay, Event::Tick { host: self.host, life });
         // Of what others missed only the slots are known: everything in them is told.
         for (number, partition) in io.partition_of.iter().enumerate() {
-            let place = Place::try_from(number).unwrap_or(Place::MAX);
+            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             let missed = self.marks.durable.missed.iter().filter(|(_, slot)| slot == partition);
             self.hints.extend(missed.map(|(to, _)| (*to, place)));
         }

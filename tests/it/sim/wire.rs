@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, OpId, PartitionId};
-use crate::disk::Place;
+use crate::disk::KeyId;
 use crate::proto::cluster::exchange::Root;
 use crate::proto::cluster::merkle::{Leaves, Tree};
 use crate::proto::kv::causal::{Context, Dot};
@@ -15,7 +15,7 @@ use crate::queue::Us;
 #[derive(Debug, Clone)]
 pub struct Wanted {
     /// The key.
-    pub place: Place,
+    pub place: KeyId,
     /// The operation, the same in every try.
     pub op: OpId,
     /// Whether the device named it.
@@ -37,31 +37,31 @@ impl Wanted {
 #[derive(Debug, Clone)]
 pub enum Ask {
     /// Merge this into what you hold; the number comes back with the answer.
-    Merge(Place, Arc<Object>, u32),
+    Merge(KeyId, Arc<Object>, u32),
     /// What do you hold, in short?
-    Digest(Place),
+    Digest(KeyId),
     /// What do you hold?
-    Object(Place),
+    Object(KeyId),
     /// Do this in my place.
     Forward(Box<Wanted>, Us),
     /// A page of a slot's objects behind this place.
-    PageOfObjects(PartitionId, Option<Place>),
+    PageOfObjects(PartitionId, Option<KeyId>),
     /// A page of their fingerprints.
-    PageOfDigests(PartitionId, Option<Place>),
+    PageOfDigests(PartitionId, Option<KeyId>),
     /// These objects.
-    These(PartitionId, Vec<Place>),
+    These(PartitionId, Vec<KeyId>),
     /// What do you hold of these slots, each in the epoch that I know, of what I own too?
     Roots(Vec<(PartitionId, u64)>),
     /// The leaves of a slot's tree, of what I own too.
     Leaves(PartitionId),
     /// A page of the fingerprints in some leaves.
-    PageOfLeaves(PartitionId, Leaves, Option<Place>),
+    PageOfLeaves(PartitionId, Leaves, Option<KeyId>),
     /// The fingerprints of what is newest at these places.
-    DigestsOf(PartitionId, Vec<Place>),
+    DigestsOf(PartitionId, Vec<KeyId>),
     /// Which of these tombstones may go? Raise your floor to this, and refuse where it is as high already.
-    Tombstones(PartitionId, u64, Vec<(Place, u64)>),
+    Tombstones(PartitionId, u64, Vec<(KeyId, u64)>),
     /// All members have raised their floors: remove these, where they are unchanged.
-    Purge(PartitionId, u64, Vec<(Place, u64)>),
+    Purge(PartitionId, u64, Vec<(KeyId, u64)>),
 }
 
 /// Why a node does not answer a question.
@@ -104,9 +104,9 @@ pub enum Tell {
     /// No.
     Refused(Why),
     /// Objects, and whether more follow.
-    Objects(Vec<(Place, Arc<Object>)>, bool),
+    Objects(Vec<(KeyId, Arc<Object>)>, bool),
     /// Fingerprints, and whether more follow.
-    Digests(Vec<(Place, u64)>, bool),
+    Digests(Vec<(KeyId, u64)>, bool),
     /// What is held of slots, in the order asked for.
     Roots(Vec<Option<Root>>),
     /// A tree.
@@ -168,7 +168,7 @@ pub enum Word {
         /// Its turn.
         turn: u64,
         /// The key.
-        place: Place,
+        place: KeyId,
         /// All owners' answers are wanted.
         all: bool,
     },

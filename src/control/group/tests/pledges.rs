@@ -10,7 +10,7 @@ use crate::control::group::tests::{Cluster, eventually, names, put};
 use crate::control::group::{Birth, Group};
 use crate::control::types::Ballot;
 use crate::control::words::{Appended, Request, RequestFrame, Response, ResponseFrame};
-use crate::proto::cluster::durability::Pledge;
+use crate::proto::cluster::durability::VoteGuard;
 
 const WITHIN: Duration = Duration::from_secs(2);
 
@@ -48,7 +48,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     cluster.kill(victim).await;
     std::fs::remove_dir_all(cluster.dir(victim)).unwrap();
     std::fs::rename(&kept, cluster.dir(victim)).unwrap();
-    let group = cluster.start_with(victim, Birth::Known, Pledge::Broken).await;
+    let group = cluster.start_with(victim, Birth::Known, VoteGuard::Broken).await;
     // It promises nothing and says so, and its own word of before that it leads counts no more.
     assert_eq!(group.leader(), None);
     let from = others[0];
@@ -71,10 +71,10 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         }
     };
     assert!(floor > term, "{floor} {term}");
-    group.set_pledge(Pledge::CatchingUp { floor });
+    group.set_pledge(VoteGuard::CatchingUp { floor });
     let higher = Response::Appended(Appended::Higher(Ballot { term: floor, node: victim, committed: false }));
     assert_eq!(ask(&group, from, append(floor - 1)).await, higher);
-    eventually("a voter that is caught up", || (group.pledge() == Pledge::Kept).then_some(())).await;
+    eventually("a voter that is caught up", || (group.pledge() == VoteGuard::Kept).then_some(())).await;
     assert!(group.0.last().is_some_and(|last| last.term >= floor));
     let state = cluster.agree().await;
     let found = names(&state);

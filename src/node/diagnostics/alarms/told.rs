@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use crate::base::time;
 use crate::node::Node;
-use crate::node::diagnostics::alarms::{AllAlarms, ToldBy};
+use crate::node::diagnostics::alarms::{AllAlarms, ReportedAlarm};
 use crate::proto::cluster::member::view::{PeerState, Status};
 use crate::proto::diagnostics::alarm::code::CodeSet;
 use crate::proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
 
 /// Since when each was heard, in wall milliseconds.
-pub(super) type Heard = BTreeMap<Key, u64>;
+pub(super) type FirstReported = BTreeMap<Key, u64>;
 
 impl Node {
     /// What is wrong with this node by its own word, as of the last look.
@@ -60,7 +60,7 @@ impl AllAlarms {
         for alarm in told {
             let Some(node) = alarm.said_by.filter(|node| self.unanswered.contains_key(node)) else { continue };
             let Ok(alarm) = serde_json::to_value(&alarm) else { continue };
-            self.alarms.push(ToldBy { alarm, told_by: vec![node] });
+            self.alarms.push(ReportedAlarm { alarm, told_by: vec![node] });
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::node::diagnostics::{logs, series};
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::alarm::judge;
-use crate::proto::diagnostics::diagnosis::Found;
+use crate::proto::diagnostics::diagnosis::DiagnosisResponse;
 use crate::proto::diagnostics::figures::{Figure, Look};
 use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::stamp::Stamp;
@@ -121,16 +121,16 @@ impl Node {
         of: Option<NodeId>,
         book: &str,
         lines_max: u32,
-    ) -> Found {
-        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return Found::Nothing };
+    ) -> DiagnosisResponse {
+        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
         let dir = of.map_or_else(|| self.blackbox_dir().join(book), |node| self.box_of(node, book));
         let lines_max = usize::try_from(lines_max).map_or(BOOK_PAGE_LINES_MAX, |lines| lines.min(BOOK_PAGE_LINES_MAX));
         let read = worker::block("reading a book", move || {
             let tail = logs::reader(dir).tail(lines_max);
             tail.map_err(|source| NodeError::Io { doing: "reading a book", source })
         });
-        read.await.map_or(Found::Nothing, |lines| {
-            Found::BookTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
+        read.await.map_or(DiagnosisResponse::Nothing, |lines| {
+            DiagnosisResponse::BookTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
         })
     }
 }

@@ -13,13 +13,13 @@ use crate::base::time;
 use crate::node::diagnostics::blackbox::{BOOKS, DIR, PEERS_DIR};
 use crate::node::diagnostics::logs;
 use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::logline;
 use crate::store::crashes::Crashes;
 
 /// What one node keeps of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct StoredBox {
     pub of: NodeId,
     /// Bytes of its books and crash reports.
     pub bytes: u64,
@@ -31,7 +31,7 @@ pub struct Kept {
 
 /// The same, with who keeps it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct KeptView {
+pub struct StoredBoxView {
     /// The one that is meant: who keeps it, or whose it is.
     pub node: NodeId,
     pub name: String,
@@ -47,25 +47,27 @@ pub struct KeptView {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct BoxesView {
     /// Who keeps its books, as far as they answer.
-    pub kept_by: Vec<KeptView>,
+    pub kept_by: Vec<StoredBoxView>,
     /// Whose books it keeps; none where it does not answer.
-    pub keeps: Vec<KeptView>,
+    pub keeps: Vec<StoredBoxView>,
 }
 
 impl Node {
     /// For another node: whose books are kept here.
-    pub(in crate::node::diagnostics) async fn tell_boxes(&self) -> Found {
+    pub(in crate::node::diagnostics) async fn tell_boxes(&self) -> DiagnosisResponse {
         let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(&self.0.data_dir));
         let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
         let kept = looked.await.unwrap_or_default();
-        Found::Boxes(kept.iter().filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into()))).collect())
+        DiagnosisResponse::Boxes(
+            kept.iter().filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into()))).collect(),
+        )
     }
 
     /// Who keeps the books of a node, and whose it keeps.
     pub async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.node_names();
         let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("node {of}"));
-        let view = |about: NodeId, kept: Kept| KeptView {
+        let view = |about: NodeId, kept: StoredBox| StoredBoxView {
             node: about,
             name: name(about),
             bytes: kept.bytes,
@@ -74,8 +76,9 @@ impl Node {
         };
         let mut boxes = BoxesView::default();
         for said in self.ask_all(&DiagnosisRequest::Boxes).await {
-            let Ok(Found::Boxes(told)) = said.found else { continue };
-            for kept in told.iter().take(2 * BOXES_MAX).filter_map(|kept| serde_json::from_slice::<Kept>(&kept.0).ok())
+            let Ok(DiagnosisResponse::Boxes(told)) = said.found else { continue };
+            for kept in
+                told.iter().take(2 * BOXES_MAX).filter_map(|kept| serde_json::from_slice::<StoredBox>(&kept.0).ok())
             {
                 if said.node == node {
                     boxes.keeps.push(view(kept.of, kept));
@@ -95,17 +98,17 @@ pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
     kept.into_iter().filter_map(|kept| Some((kept.of, kept.newest?))).collect()
 }
 
-fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<Kept> {
+fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
     let all = fs::read_dir(peers).into_iter().flatten().flatten();
     let nodes = all.filter_map(|entry| Some((NodeId(entry.file_name().to_str()?.parse().ok()?), entry.path())));
-    let mut kept: Vec<Kept> = nodes
+    let mut kept: Vec<StoredBox> = nodes
         .map(|(of, dir)| {
             let books = BOOKS.map(|book| dir.join(book));
             let last = |book: &std::path::PathBuf| {
                 let tail = logs::reader(book.clone()).tail(1).ok()?;
                 tail.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key.stamp)
             };
-            Kept {
+            StoredBox {
                 of,
                 bytes: books.iter().map(|book| bytes_in(book)).sum::<u64>() + crashes.bytes_of(of),
                 bytes_max: BOX_BYTES_MAX,

@@ -13,14 +13,14 @@ use crate::base::id::NodeId;
 use crate::base::limits::{INSIDE_FRESH, LAST_ENTRIES, LAST_FIGURES, LAST_LINES};
 use crate::base::time;
 use crate::node::diagnostics::blackbox::figures::FIGURES_DIR;
-use crate::node::diagnostics::blackbox::holders::{BoxesView, KeptView};
+use crate::node::diagnostics::blackbox::holders::{BoxesView, StoredBoxView};
 use crate::node::diagnostics::crashes::view::CrashView;
 use crate::node::diagnostics::inside::Inside;
 use crate::node::diagnostics::logs::merged::{LineView, LogQuery};
 use crate::node::diagnostics::timeline::{EntryView, Filter};
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::figures;
 use crate::proto::diagnostics::figures::{FIGURES, Look};
 use crate::proto::diagnostics::logline::Record;
@@ -53,7 +53,7 @@ pub struct LastView {
     pub why: &'static str,
     /// When the last line that anybody has of it was said.
     pub heard: Option<String>,
-    pub kept_by: Vec<KeptView>,
+    pub kept_by: Vec<StoredBoxView>,
     /// Its figures every ten seconds, oldest first.
     pub figures: Vec<LookView>,
     /// The last lines of its log.
@@ -75,7 +75,7 @@ pub struct LookView {
 
 /// What was seen last, for those who watch.
 #[derive(Default)]
-pub struct Watched(Mutex<BTreeMap<NodeId, Cached>>);
+pub struct LastMinutesCache(Mutex<BTreeMap<NodeId, Cached>>);
 
 /// What was seen of a node beside what it says itself.
 #[derive(Debug, Clone, Default)]
@@ -171,7 +171,7 @@ impl Node {
         let wish = DiagnosisRequest::BookTail { of: Some(node), book: FIGURES_DIR.to_owned(), lines_max };
         let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
         for said in self.ask_all(&wish).await {
-            if let Ok(Found::BookTail(told)) = said.found {
+            if let Ok(DiagnosisResponse::BookTail(told)) = said.found {
                 looks.extend(read_looks(node, &told).into_iter().map(|look| (look.stamp, look)));
             }
         }

@@ -5,7 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
 use crate::base::exit::Exit;
-use crate::base::flight::{CrashContext, PanicSaid};
+use crate::base::flight::{CrashContext, PanicRecord};
 use crate::base::id::NodeId;
 use crate::base::limits::RUNTIME_SILENCE_MAX;
 use crate::base::{file_size, release, rng, time};
@@ -120,7 +120,7 @@ impl Findings<'_> {
 
     /// The panic that the process did not get to report itself.
     #[must_use]
-    pub fn last_words(&self) -> Option<&PanicSaid> {
+    pub fn last_words(&self) -> Option<&PanicRecord> {
         self.story.panic.as_ref().filter(|said| said.number > self.story.told)
     }
 
@@ -193,7 +193,7 @@ pub fn brief(mut report: Report) -> Report {
 }
 
 /// Adds what a panic said.
-pub fn add_panic(report: &mut Report, said: &PanicSaid) {
+pub fn add_panic(report: &mut Report, said: &PanicRecord) {
     report.thread = Some(said.thread.clone());
     report.task.clone_from(&said.task);
     report.backtrace = crash::frames(&said.backtrace);
@@ -205,7 +205,7 @@ mod tests {
     use std::process::ExitStatus;
 
     use super::{Findings, plain};
-    use crate::base::flight::{CrashContext, PanicSaid};
+    use crate::base::flight::{CrashContext, PanicRecord};
     use crate::proto::diagnostics::crash::Kind;
 
     /// Nothing is known but its story.
@@ -290,7 +290,7 @@ mod tests {
             log: vec!["ERROR the journal failed".to_owned(), "INFO x".to_owned()],
             ..CrashContext::default()
         };
-        let panic = PanicSaid { number: 2, message: "no".to_owned(), ..PanicSaid::default() };
+        let panic = PanicRecord { number: 2, message: "no".to_owned(), ..PanicRecord::default() };
         let said = CrashContext { panic: Some(panic), told: 1, ..CrashContext::default() };
         let told = CrashContext { told: 2, ..said.clone() };
         let (limit, exit) = (Some(Some(1 << 28)), |code: i32| code << 8);

@@ -20,7 +20,7 @@ use crate::net::peer::courier;
 use crate::net::tls::PeerIdentity;
 use crate::node::Node;
 use crate::proto::diagnostics::crash::Report;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use crate::store::crashes::Crashes;
 use crate::store::identity::peer;
@@ -181,7 +181,9 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, wish: &DiagnosisRequest) -
     for address in &peer.addresses {
         match courier::ask(proof, peer.node, address, &question(wish.clone(), COURIER_TURN), COURIER_TURN).await {
             Ok(answer) => match ResponseFrame::decode(&answer) {
-                Ok(ResponseFrame { tell: Response::Diagnosis(found), .. }) if *found == Found::Kept => return Ok(()),
+                Ok(ResponseFrame { tell: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
+                    return Ok(());
+                }
                 Ok(_) | Err(_) => last = "it did not keep it".to_owned(),
             },
             Err(reason) => last = reason,

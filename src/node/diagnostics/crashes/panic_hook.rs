@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
 
-use crate::base::flight::PanicSaid;
+use crate::base::flight::PanicRecord;
 use crate::base::limits::PANICS_WAITING;
 use crate::base::{flight, time};
 use crate::node::worker;
@@ -16,11 +16,11 @@ use crate::proto::diagnostics::crash;
 /// Frames of our own that are logged with a panic.
 const FRAMES_LOGGED: usize = 8;
 
-static QUEUE: OnceLock<mpsc::Sender<PanicSaid>> = OnceLock::new();
+static QUEUE: OnceLock<mpsc::Sender<PanicRecord>> = OnceLock::new();
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// Notes every panic from now on. What is returned hears of them; a panic that does not fit is only logged.
-pub fn note_all() -> mpsc::Receiver<PanicSaid> {
+pub fn note_all() -> mpsc::Receiver<PanicRecord> {
     let (queue, heard) = mpsc::channel(PANICS_WAITING);
     let _first_counts = QUEUE.set(queue);
     std::panic::set_hook(Box::new(note));
@@ -30,7 +30,7 @@ pub fn note_all() -> mpsc::Receiver<PanicSaid> {
 fn note(panic: &PanicHookInfo<'_>) {
     let backtrace = std::backtrace::Backtrace::force_capture();
     let thread = std::thread::current();
-    let said = PanicSaid {
+    let said = PanicRecord {
         at_ms: time::wall_ms(),
         number: NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
         message: in_words(panic),

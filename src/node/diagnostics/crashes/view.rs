@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::node::error::NodeError;
 use crate::proto::diagnostics::crash::filter::Search;
 use crate::proto::diagnostics::crash::{CrashId, Kind, Report, Short};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 
 /// Reports that are shown at most: those of every node of a large cluster.
 const SHOWN_MAX: usize = 5000;
@@ -27,7 +27,7 @@ pub struct CrashView {
 
 /// A node that said nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Unheard {
+pub struct SilentNode {
     pub node: NodeId,
     /// Why, for people.
     pub reason: &'static str,
@@ -39,7 +39,7 @@ pub struct CrashesView {
     /// Reports, the newest first.
     pub crashes: Vec<CrashView>,
     /// Who did not answer: what only these keep is missing.
-    pub unheard: Vec<Unheard>,
+    pub unheard: Vec<SilentNode>,
     /// Files of this node that are no reports any more.
     pub damaged: Vec<String>,
 }
@@ -82,24 +82,24 @@ impl Node {
         let (mut found, mut unheard) = (BTreeMap::<CrashId, CrashView>::new(), Vec::new());
         for said in self.ask_all(&wish).await {
             let reports = match said.found {
-                Ok(Found::Crashes(reports)) => reports,
-                Ok(Found::CrashesFound { reports, cut }) => {
+                Ok(DiagnosisResponse::Crashes(reports)) => reports,
+                Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
                     if cut {
                         let reason = "it has too many reports to look through in time: older ones are missing";
-                        unheard.push(Unheard { node: said.node, reason });
+                        unheard.push(SilentNode { node: said.node, reason });
                     }
                     reports
                 }
-                Ok(Found::Refused(_)) => {
-                    unheard.push(Unheard { node: said.node, reason: "too many look at once there" });
+                Ok(DiagnosisResponse::Refused(_)) => {
+                    unheard.push(SilentNode { node: said.node, reason: "too many look at once there" });
                     continue;
                 }
                 Ok(_) => {
-                    unheard.push(Unheard { node: said.node, reason: "its answer is not understood" });
+                    unheard.push(SilentNode { node: said.node, reason: "its answer is not understood" });
                     continue;
                 }
                 Err(reason) => {
-                    unheard.push(Unheard { node: said.node, reason });
+                    unheard.push(SilentNode { node: said.node, reason });
                     continue;
                 }
             };
@@ -122,12 +122,12 @@ impl Node {
         let id = CrashId::parse(id).ok_or_else(missing)?;
         let here = self.ask_one(self.who().node, &DiagnosisRequest::Crash { id: id.as_str().to_owned() }).await;
         let mut answers = vec![here];
-        if !matches!(answers.as_slice(), [Ok(Found::Crash(Some(_)))]) {
+        if !matches!(answers.as_slice(), [Ok(DiagnosisResponse::Crash(Some(_)))]) {
             let all = self.ask_all(&DiagnosisRequest::Crash { id: id.as_str().to_owned() }).await;
             answers.extend(all.into_iter().map(|said| said.found));
         }
         let reports = answers.into_iter().filter_map(|answer| match answer {
-            Ok(Found::Crash(Some(report))) => Report::parse(&report.0).ok(),
+            Ok(DiagnosisResponse::Crash(Some(report))) => Report::parse(&report.0).ok(),
             Ok(_) | Err(_) => None,
         });
         reports.into_iter().find(|report| report.id == id).ok_or_else(missing)

@@ -18,13 +18,13 @@ use crate::node::{Node, worker};
 use crate::proto::access::audit::Via;
 use crate::proto::control::Command;
 use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, Found, LinesFound, LinesWish};
+use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
 use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::filter::{Filter, Search, SearchError};
 use crate::proto::diagnostics::logline::merge::{Direction, Part};
 use crate::proto::diagnostics::logline::stamp::Stamp;
 use crate::proto::diagnostics::logline::{Key, Level, Record, merge, text};
-use crate::store::logbook::read::{Page, ReadFrom, Reader, Sieve, Want};
+use crate::store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
 /// What is asked of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,9 +94,9 @@ struct NodeLines {
     silent: Option<&'static str>,
 }
 
-struct Sifting<'a>(&'a Filter);
+struct QueryFilter<'a>(&'a Filter);
 
-impl Sieve for Sifting<'_> {
+impl LineFilter for QueryFilter<'_> {
     fn may_be_in(&self, block: &[u8]) -> bool {
         self.0.may_be_in(block)
     }
@@ -165,16 +165,18 @@ impl Node {
     async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
         let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
         let (search, before) = (query.search.clone(), query.before);
-        let mut wish = LinesWish { of: None, search, after, before, direction, lines_max };
+        let mut wish = LinesRequest { of: None, search, after, before, direction, lines_max };
         let silent = match self.ask_one(node, &DiagnosisRequest::Lines(Box::new(wish.clone()))).await {
-            Ok(Found::Lines(found)) => return NodeLines { node, found: *found, box_on: None, silent: None },
+            Ok(DiagnosisResponse::Lines(found)) => {
+                return NodeLines { node, found: *found, box_on: None, silent: None };
+            }
             Ok(_) => "it cannot say now",
             Err(reason) => reason,
         };
         wish.of = Some(node);
         let said = self.ask_all(&DiagnosisRequest::Lines(Box::new(wish))).await;
         let boxes = said.into_iter().filter(|said| said.node != node).filter_map(|said| match said.found {
-            Ok(Found::Lines(found)) => found.last.map(|last| (last, said.node, *found)),
+            Ok(DiagnosisResponse::Lines(found)) => found.last.map(|last| (last, said.node, *found)),
             Ok(_) | Err(_) => None,
         });
         match boxes.max_by_key(|(last, ..)| *last) {
@@ -214,17 +216,19 @@ impl Node {
     }
 
     /// Looks through a book here.
-    pub(in crate::node::diagnostics) async fn find_lines(&self, wish: LinesWish) -> Found {
+    pub(in crate::node::diagnostics) async fn find_lines(&self, wish: LinesRequest) -> DiagnosisResponse {
         let dir = match wish.of {
             Some(node) => self.box_of(node, logs::LOG_DIR),
             None => self.blackbox_dir().join(logs::LOG_DIR),
         };
-        let Ok(turn) = self.enter_log_search() else { return Found::Refused("too many look at once".to_owned()) };
+        let Ok(turn) = self.enter_log_search() else {
+            return DiagnosisResponse::Refused("too many look at once".to_owned());
+        };
         let found = worker::block(LOOKING, move || {
             let _turn = turn;
             find(&logs::reader(dir), &wish).map_err(|source| NodeError::Io { doing: LOOKING, source })
         });
-        found.await.map_or(Found::Nothing, |found| Found::Lines(Box::new(found)))
+        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::Lines(Box::new(found)))
     }
 
     /// Changes what is logged for a time, on one node or on all; the audit has it before. Nodes that did not do so, with
@@ -258,8 +262,8 @@ impl Node {
             let wish = &wish;
             async move {
                 match self.ask_one(node, wish).await {
-                    Ok(Found::LevelSet) => None,
-                    Ok(Found::Refused(reason)) => Some((node, reason)),
+                    Ok(DiagnosisResponse::LevelSet) => None,
+                    Ok(DiagnosisResponse::Refused(reason)) => Some((node, reason)),
                     Ok(_) => Some((node, "it cannot do that".to_owned())),
                     Err(reason) => Some((node, reason.to_owned())),
                 }
@@ -268,15 +272,20 @@ impl Node {
         Ok(future::join_all(asked).await.into_iter().flatten().collect())
     }
 
-    pub(in crate::node::diagnostics) fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> Found {
-        let Some(logs) = self.logs() else { return Found::Nothing };
+    pub(in crate::node::diagnostics) fn set_level_here(
+        &self,
+        target: &str,
+        level: Level,
+        for_ms: u64,
+    ) -> DiagnosisResponse {
+        let Some(logs) = self.logs() else { return DiagnosisResponse::Nothing };
         match logs.raise(target, level, for_ms) {
             Ok(raised) => {
                 let until = time::rfc3339(raised.until_ms);
                 tracing::info!(part = target, level = level.name(), until, "a level is changed for a time");
-                Found::LevelSet
+                DiagnosisResponse::LevelSet
             }
-            Err(error) => Found::Refused(error.to_string()),
+            Err(error) => DiagnosisResponse::Refused(error.to_string()),
         }
     }
 }
@@ -289,13 +298,13 @@ pub enum LevelOrderError {
     Level(#[from] LevelError),
     /// It could not be written into the audit.
     #[error(transparent)]
-    Door(#[from] NodeError),
+    Node(#[from] NodeError),
 }
 
 /// See [`find`].
 const LOOKING: &str = "looking through the log";
 
-pub(in crate::node) fn find(reader: &Reader, wish: &LinesWish) -> std::io::Result<LinesFound> {
+pub(in crate::node) fn find(reader: &Reader, wish: &LinesRequest) -> std::io::Result<LinesFound> {
     let filter = Filter::new(wish.search.clone(), wish.after, wish.before);
     let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
     let want = Want {
@@ -311,7 +320,7 @@ pub(in crate::node) fn find(reader: &Reader, wish: &LinesWish) -> std::io::Resul
         Direction::Forward => ReadFrom::From(0),
         Direction::Backward => ReadFrom::Before(u64::MAX),
     };
-    let Page { lines, ended, damaged, reached, .. } = reader.page(place, &want, &Sifting(&filter))?;
+    let Page { lines, ended, damaged, reached, .. } = reader.page(place, &want, &QueryFilter(&filter))?;
     let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
     let lines = lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
     let unseen = match wish.direction {

@@ -17,7 +17,7 @@ use crate::base::limits::SHOWN_PATIENCE_MS;
 
 /// Who shows lines.
 #[derive(Debug)]
-pub(super) struct Shown {
+pub(super) struct StderrWriter {
     way: Way,
     /// Lines that were left out since the last one that was shown.
     left_out: u64,
@@ -35,7 +35,7 @@ enum Way {
     Own(File),
 }
 
-impl Shown {
+impl StderrWriter {
     pub(super) fn new() -> Self {
         Self::on(io::stderr().as_fd(), "/proc/self/fd/2")
     }
@@ -111,12 +111,12 @@ mod tests {
     use std::io::Read as _;
     use std::os::fd::{AsFd as _, AsRawFd as _};
 
-    use super::Shown;
+    use super::StderrWriter;
 
     #[test]
     fn a_pipe_that_nobody_reads_takes_what_fits_and_stops_nobody_and_goes_on_when_it_is_read() {
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let mut shown = Shown::on(writer.as_fd(), &format!("/proc/self/fd/{}", writer.as_raw_fd()));
+        let mut shown = StderrWriter::on(writer.as_fd(), &format!("/proc/self/fd/{}", writer.as_raw_fd()));
         let line = format!("{}\n", "x".repeat(999));
         let left_out = (0..100).filter(|_| !shown.show(&line)).count();
         assert!((30..=40).contains(&left_out), "64 KiB fit: {left_out}");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::Rescue;
 use super::look::Overview;
 use crate::base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
-use crate::node::diagnostics::bundle::{Bundle, BundleWish, pack_files};
+use crate::node::diagnostics::bundle::{Bundle, BundleOptions, pack_files};
 use crate::node::diagnostics::crashes::view::CrashQuery;
 use crate::node::diagnostics::logs::merged::LogQuery;
 use crate::node::error::NodeError;
@@ -19,7 +19,7 @@ impl Rescue {
     ///
     /// # Errors
     /// Where a secret would be in it, or names are to be hidden: only the control state has them all.
-    pub async fn make_bundle(&self, wish: BundleWish) -> Result<Arc<Bundle>, NodeError> {
+    pub async fn make_bundle(&self, wish: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         if wish.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
                           leave that out";

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::base::id::NodeId;
 use crate::base::limits::{CRASH_SEARCH_BUDGET, RESCUE_LOG_LINES, RESCUE_ROOM_BYTES, RESCUE_ROOM_GAIN_BYTES};
 use crate::base::{release, time};
-use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, Unheard};
+use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use crate::node::diagnostics::doctor::Check;
 use crate::node::diagnostics::logs::merged;
 use crate::node::diagnostics::logs::merged::{LineView, LogPage, LogQuery};
@@ -17,7 +17,7 @@ use crate::node::diagnostics::{blackbox, logs};
 use crate::node::error::NodeError;
 use crate::proto::diagnostics::crash::filter::Filter;
 use crate::proto::diagnostics::crash::{Kind, Short};
-use crate::proto::diagnostics::diagnosis::LinesWish;
+use crate::proto::diagnostics::diagnosis::LinesRequest;
 use crate::proto::diagnostics::logline::merge::Direction;
 use crate::proto::diagnostics::logline::{Record, text};
 use crate::proto::diagnostics::rescue::{Cause, LastEnd, RescueHandover};
@@ -183,7 +183,7 @@ impl DataLocation {
         let me = identity::read(&self.data.join("identity")).ok().flatten().map(|who| who.node);
         let view = |crash| CrashView { crash, kept_on: me.into_iter().collect() };
         let reason = "there are too many reports to look through in time: older ones are missing";
-        let unheard = me.filter(|_| found.cut).map(|node| Unheard { node, reason });
+        let unheard = me.filter(|_| found.cut).map(|node| SilentNode { node, reason });
         let meant = found.reports.into_iter().rev().filter(|crash| query.takes(crash));
         Ok(CrashesView {
             crashes: meant.map(view).collect(),
@@ -271,7 +271,7 @@ impl DataLocation {
     /// A page of this node's log.
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
         let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
-        let wish = LinesWish {
+        let wish = LinesRequest {
             of: None,
             search: query.search.clone(),
             after: query.after,

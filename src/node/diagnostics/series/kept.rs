@@ -22,7 +22,7 @@ const CONTEXT: &[u8] = b"history";
 
 /// What is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct StoredHistory {
     minutes: Vec<Sample>,
     hours: Vec<Sample>,
 }
@@ -40,12 +40,12 @@ pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
 }
 
 impl Series {
-    pub(super) fn keep(&self) -> Kept {
-        Kept { minutes: self.coarse.iter().copied().collect(), hours: self.hourly.iter().copied().collect() }
+    pub(super) fn keep(&self) -> StoredHistory {
+        StoredHistory { minutes: self.coarse.iter().copied().collect(), hours: self.hourly.iter().copied().collect() }
     }
 
     /// Goes on behind what was kept.
-    pub(super) fn go_on(&mut self, kept: Kept, now_ms: u64) {
+    pub(super) fn go_on(&mut self, kept: StoredHistory, now_ms: u64) {
         let Some(last) = kept.minutes.last() else { return };
         self.lived_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
         self.coarse.extend(kept.minutes.into_iter().take(self.coarse.capacity()));

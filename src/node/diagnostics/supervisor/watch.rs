@@ -51,7 +51,7 @@ impl LastExit {
     }
 }
 
-pub(super) struct Watched {
+pub(super) struct WatchedWorker {
     data: PathBuf,
     deck: Option<CrashBuffer>,
     started: Instant,
@@ -76,7 +76,7 @@ pub(super) struct Watched {
     said: u64,
 }
 
-impl Watched {
+impl WatchedWorker {
     pub(super) fn new(data: &Path) -> Self {
         let deck = flight::make();
         if let Err(error) = &deck {

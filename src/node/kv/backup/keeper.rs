@@ -15,7 +15,7 @@ use crate::base::limits::BACKUP_TICK;
 use crate::base::time;
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
-use crate::node::kv::backup::Kept;
+use crate::node::kv::backup::BackupFile;
 use crate::node::kv::export::Pieces;
 use crate::node::{Node, worker};
 use crate::proto::kv::backup;
@@ -49,7 +49,7 @@ fn is_of_the_disk(error: &NodeError) -> bool {
 }
 
 /// All files that lie in a directory, the newest first, with their times.
-fn files_in(dir: &Path) -> io::Result<Vec<(u64, Kept)>> {
+fn files_in(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -60,7 +60,7 @@ fn files_in(dir: &Path) -> io::Result<Vec<(u64, Kept)>> {
         let name = entry.file_name().to_string_lossy().into_owned();
         if let Some(at_ms) = backup::time_of(&name) {
             let bytes = entry.metadata()?.len();
-            files.push((at_ms, Kept { name, bytes, at: time::rfc3339(at_ms) }));
+            files.push((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }));
         }
     }
     files.sort_by(|(a, _), (b, _)| b.cmp(a));
@@ -72,7 +72,7 @@ impl Node {
     ///
     /// # Errors
     /// Where the directory cannot be read.
-    pub async fn backups(&self) -> Result<Option<Vec<Kept>>, NodeError> {
+    pub async fn backups(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
         let Some(schedule) = self.0.backups.schedule.clone() else { return Ok(None) };
         let read = move || files_in(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
         let files = worker::block("listing backups", read).await?;

@@ -11,19 +11,19 @@ const DIGITS_MAX: usize = 15;
 
 /// How a table is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Dress {
+pub struct CsvStyle {
     pub separator: u8,
     /// With a mark, and with every text that a spreadsheet would change as a formula that shows it.
     pub for_spreadsheet: bool,
 }
 
-impl Default for Dress {
+impl Default for CsvStyle {
     fn default() -> Self {
         Self { separator: b',', for_spreadsheet: false }
     }
 }
 
-impl Dress {
+impl CsvStyle {
     /// Writes the header.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use core::net::{IpAddr, Ipv4Addr};
 
 use crate::base::codec;
 use crate::base::limits::AUDIT_ENTRIES_MAX;
-use crate::proto::access::audit::{By, Log, Outcome, Shown, Via};
+use crate::proto::access::audit::{By, EntryDocument, Log, Outcome, Via};
 
 fn by(name: &str, at_ms: u64) -> By {
     By { name: name.to_owned(), via: Via::Session, from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), at_ms }
@@ -24,8 +24,8 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
     assert_eq!(whole.verify(), Ok(()));
     let sealed = codec::seal(1, b"", &whole);
     assert_eq!(codec::unseal::<Log>(1, b"", &sealed), Ok(whole.clone()));
-    let shown: Vec<Shown> = whole.after(0).map(|(before, entry)| Shown::new(before, entry)).collect();
-    let broken_at = |shown: &[Shown]| {
+    let shown: Vec<EntryDocument> = whole.after(0).map(|(before, entry)| EntryDocument::new(before, entry)).collect();
+    let broken_at = |shown: &[EntryDocument]| {
         let mut before = (0, codec::hex(&[0; 32]));
         shown.iter().position(|one| {
             let follows = one.follows(before.0, &before.1);
@@ -34,7 +34,7 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
         })
     };
     assert_eq!(broken_at(&shown), None);
-    let changes: [fn(&mut Shown); 8] = [
+    let changes: [fn(&mut EntryDocument); 8] = [
         |one| one.at_ms += 1,
         |one| one.at = "2026-01-01T00:00:00.000Z".to_owned(),
         |one| one.by = "bob".to_owned(),

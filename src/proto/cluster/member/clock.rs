@@ -49,9 +49,9 @@ impl Timers {
 }
 
 /// Chance, the same for the same seed: SplitMix64 (Steele 2014). It decides who is asked first, nothing secret.
-pub(super) struct Chance(pub(super) u64);
+pub(super) struct SeededRng(pub(super) u64);
 
-impl Chance {
+impl SeededRng {
     pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -66,7 +66,7 @@ impl Chance {
     }
 }
 
-impl TryRng for Chance {
+impl TryRng for SeededRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {

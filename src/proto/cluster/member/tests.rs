@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::limits::{HEALTH_SCORE_MAX, MEMBER_MESSAGE_BYTES_MAX};
-use crate::proto::cluster::member::clock::Chance;
+use crate::proto::cluster::member::clock::SeededRng;
 use crate::proto::cluster::member::view::{Link, Reason, Status};
 use crate::proto::cluster::member::words::{Digests, DiskNews, Goodbye, HandoffNews, Ignored, News, Serving};
 use crate::proto::cluster::member::{Effect, Membership, Setup};
@@ -20,7 +20,7 @@ struct Node {
 struct World {
     now: u64,
     sent: u64,
-    chance: Chance,
+    chance: SeededRng,
     nodes: BTreeMap<NodeId, Node>,
     wire: BTreeMap<(u64, u64), (NodeId, NodeId, Vec<u8>)>,
     loss_percent: u64,
@@ -42,7 +42,7 @@ impl World {
 
     fn empty(seed: u64) -> Self {
         let (nodes, wire, cut) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-        let chance = Chance(seed);
+        let chance = SeededRng(seed);
         Self { now: 1000, sent: 0, chance, nodes, wire, loss_percent: 0, cut, changes: Vec::new() }
     }
 

@@ -21,7 +21,7 @@ pub enum Health {
 
 /// How a partition stands for the buckets that promise to read what was acked, and for the weak ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stands {
+pub struct PartitionHealth {
     pub partition: PartitionId,
     /// Of buckets with R+W > N; where there is no bucket at all, of the default one.
     pub strict: Option<Health>,
@@ -30,10 +30,11 @@ pub struct Stands {
 
 /// How all of them stand, in order.
 #[must_use]
-pub fn standing(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<Stands> {
+pub fn standing(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());
     let worst = |slot: &Slot, of: &[BucketNumbers]| of.iter().map(|&numbers| of_slot(slot, live, numbers)).max();
-    let stands = |(partition, slot)| Stands { partition, strict: worst(slot, &strict), weak: worst(slot, &weak) };
+    let stands =
+        |(partition, slot)| PartitionHealth { partition, strict: worst(slot, &strict), weak: worst(slot, &weak) };
     layout.slots().map(stands).collect()
 }
 

@@ -116,11 +116,11 @@ impl Lateness {
 
 /// How long a figure has stood still.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Still {
+pub struct Stall {
     seen: Option<((usize, u64), u64)>,
 }
 
-impl Still {
+impl Stall {
     /// What is left and what has come; returns the milliseconds for which neither changed. Nothing left is never still.
     pub fn look(&mut self, left: usize, came: u64, now_ms: u64) -> u64 {
         self.seen = match self.seen {

@@ -1,7 +1,7 @@
 //! When something becomes an alarm, when it is none any more, and what it follows from.
 
 use super::judge::{
-    Faults, HeldBack, Lateness, ManyRefused, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Shut, Still, Syncs, skewed,
+    Faults, HeldBack, Lateness, ManyRefused, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Shut, Stall, Syncs, skewed,
     sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
@@ -172,7 +172,7 @@ fn a_disk_is_slow_when_one_sync_of_a_hundred_is_and_there_were_enough_to_tell() 
 
 #[test]
 fn a_transfer_stands_still_while_neither_what_is_left_nor_what_came_changes() {
-    let mut still = Still::default();
+    let mut still = Stall::default();
     assert_eq!((still.look(5, 10, 0), still.look(5, 10, 40_000)), (0, 40_000));
     assert_eq!((still.look(5, 11, 50_000), still.look(5, 11, 51_000)), (0, 1_000));
     assert_eq!((still.look(0, 11, 60_000), still.look(3, 11, 90_000)), (0, 0));

@@ -1,7 +1,7 @@
 //! Reports: the layout that stays, limits, names, grouping.
 
 use super::{CrashError, CrashId, Kind, Report, Short, fingerprint, frames, line};
-use crate::base::flight::Doing;
+use crate::base::flight::WorkInProgress;
 use crate::base::id::NodeId;
 use crate::base::limits::CRASH_BYTES_MAX;
 use serde_json::Value;
@@ -21,7 +21,7 @@ fn a_report_of_version_one_is_read_for_ever() {
         task: Some("repair".to_owned()),
         backtrace: vec!["0: ringfort::node::x::h0123456789abcdef".to_owned()],
         log: vec!["a line".to_owned()],
-        doing: vec![Doing { what: "get".to_owned(), running: 1, done: 2 }],
+        doing: vec![WorkInProgress { what: "get".to_owned(), running: 1, done: 2 }],
         uptime_ms: 5,
         ..report()
     };
@@ -58,7 +58,7 @@ fn the_worst_of_everything_fits_and_says_what_was_cut() {
         threads: many.clone(),
         kernel: many.clone(),
         cut: many,
-        doing: vec![Doing { what: bad, running: u64::MAX, done: u64::MAX }; 1000],
+        doing: vec![WorkInProgress { what: bad, running: u64::MAX, done: u64::MAX }; 1000],
         ..report()
     };
     let worst = worst.finish();

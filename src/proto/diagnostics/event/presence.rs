@@ -9,7 +9,7 @@ use crate::proto::cluster::member::view::Status;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::alarm::code::Code;
 use crate::proto::diagnostics::alarm::{Key, Subject};
-use crate::proto::diagnostics::event::{MemberSeen, Scene};
+use crate::proto::diagnostics::event::{ClusterSnapshot, MemberSnapshot};
 
 /// What there is to say of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,12 +33,12 @@ pub struct Presence {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LastPresence {
-    is: Is,
+    is: PresenceState,
     part: MemberState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Is {
+enum PresenceState {
     Up,
     Down,
     Stopping,
@@ -46,12 +46,12 @@ enum Is {
 
 impl Presence {
     /// The changes since the last look, each with the machine's name.
-    pub fn look(&mut self, scene: &Scene) -> Vec<(String, Change)> {
+    pub fn look(&mut self, scene: &ClusterSnapshot) -> Vec<(String, Change)> {
         self.said.retain(|node, _| scene.members.contains_key(node));
         let mut changes = Vec::new();
         for (node, seen) in &scene.members {
             // Of who is new here nothing was said, and a machine that is there needs no line.
-            let said = self.said.entry(*node).or_insert(LastPresence { is: Is::Up, part: seen.part });
+            let said = self.said.entry(*node).or_insert(LastPresence { is: PresenceState::Up, part: seen.part });
             let alarm = scene.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
             let now = LastPresence { is: is(seen, alarm.is_some()).unwrap_or(said.is), part: seen.part };
             let mut tell = |change| changes.push((seen.name.clone(), change));
@@ -62,9 +62,9 @@ impl Presence {
             }
             if now.part != MemberState::Removed && said.is != now.is {
                 tell(match now.is {
-                    Is::Up => Change::UpAgain,
-                    Is::Down => Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default()),
-                    Is::Stopping => Change::Stops(seen.reason),
+                    PresenceState::Up => Change::UpAgain,
+                    PresenceState::Down => Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default()),
+                    PresenceState::Stopping => Change::Stops(seen.reason),
                 });
             }
             *said = now;
@@ -74,11 +74,11 @@ impl Presence {
 }
 
 /// `None` while it is not certain.
-fn is(seen: &MemberSeen, has_alarm: bool) -> Option<Is> {
+fn is(seen: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
     match (seen.status, has_alarm) {
-        (Status::Gone, _) | (Status::Leaving, false) => Some(Is::Stopping),
-        (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => Some(Is::Down),
-        (Status::Up, false) => Some(Is::Up),
+        (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
+        (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => Some(PresenceState::Down),
+        (Status::Up, false) => Some(PresenceState::Up),
         (Status::Suspect | Status::Down, false) => None,
     }
 }
@@ -91,18 +91,18 @@ mod tests {
     use crate::proto::control::members::MemberState;
     use crate::proto::diagnostics::alarm::code::Code;
     use crate::proto::diagnostics::alarm::{Key, Subject};
-    use crate::proto::diagnostics::event::{AlarmSeen, MemberSeen, Scene};
+    use crate::proto::diagnostics::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
 
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
-    fn scene((status, reason, has_alarm): (Status, &'static str, bool), part: MemberState) -> Scene {
+    fn scene((status, reason, has_alarm): (Status, &'static str, bool), part: MemberState) -> ClusterSnapshot {
         let node = NodeId(2);
-        let seen = MemberSeen { name: "n2".to_owned(), part, addresses: Vec::new(), status, reason, drained: None };
-        let alarm = AlarmSeen { since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
+        let seen = MemberSnapshot { name: "n2".to_owned(), part, addresses: Vec::new(), status, reason, drained: None };
+        let alarm = AlarmSnapshot { since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
         let key = Key { code: Code::MemberDown, subject: Subject::Node(node) };
         let alarms = has_alarm.then_some((key, alarm)).into_iter().collect();
-        Scene { members: [(node, seen)].into(), alarms, ..Scene::default() }
+        ClusterSnapshot { members: [(node, seen)].into(), alarms, ..ClusterSnapshot::default() }
     }
 
     fn told(looks: &[(Status, &'static str, bool)]) -> Vec<Change> {

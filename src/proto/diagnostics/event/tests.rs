@@ -1,25 +1,28 @@
 //! Two looks, one after the other, and what is told of them.
 
-use super::{Event, Kept, Kind, LayoutSeen, MemberSeen, Repaired, Repairs, Scene, between};
+use super::{ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, RecentEvents, Repaired, Repairs, between};
 use crate::base::id::NodeId;
 use crate::base::limits::{EVENTS_KEPT, REPAIRS_TOGETHER_MS};
 use crate::proto::cluster::member::view::Status;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::alarm::code::Code;
 use crate::proto::diagnostics::alarm::{Key, Subject};
-use crate::proto::diagnostics::event::AlarmSeen;
+use crate::proto::diagnostics::event::AlarmSnapshot;
 
-fn member(status: Status) -> MemberSeen {
+fn member(status: Status) -> MemberSnapshot {
     let (name, reason) = ("n2".to_owned(), "gave no answer");
     let addresses = vec!["10.0.0.9:7400".to_owned()];
-    MemberSeen { name, part: MemberState::Member, addresses, status, reason, drained: None }
+    MemberSnapshot { name, part: MemberState::Member, addresses, status, reason, drained: None }
 }
 
-fn scene(member: Option<MemberSeen>) -> Scene {
-    Scene { members: member.map(|member| (NodeId(2), member)).into_iter().collect(), ..Scene::default() }
+fn scene(member: Option<MemberSnapshot>) -> ClusterSnapshot {
+    ClusterSnapshot {
+        members: member.map(|member| (NodeId(2), member)).into_iter().collect(),
+        ..ClusterSnapshot::default()
+    }
 }
 
-fn kinds(before: &Scene, after: &Scene) -> Vec<Kind> {
+fn kinds(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Kind> {
     between(before, after).iter().map(|event| event.kind).collect()
 }
 
@@ -41,26 +44,27 @@ fn a_member_is_told_of_when_it_comes_fails_returns_and_goes() {
     }
     let down = between(&up, &scene(Some(member(Status::Down))));
     assert_eq!((down[0].node, &*down[0].text), (Some(NodeId(2)), "node 2 (n2) gave no answer"));
-    let leaving = scene(Some(MemberSeen { part: MemberState::Leaving, ..member(Status::Up) }));
+    let leaving = scene(Some(MemberSnapshot { part: MemberState::Leaving, ..member(Status::Up) }));
     assert_eq!(kinds(&up, &leaving), [Kind::MemberLeaving]);
-    let removed = scene(Some(MemberSeen { part: MemberState::Removed, ..member(Status::Down) }));
+    let removed = scene(Some(MemberSnapshot { part: MemberState::Removed, ..member(Status::Down) }));
     assert_eq!(kinds(&leaving, &removed), [Kind::MemberRemoved]);
     assert!(between(&scene(None), &removed).is_empty() && between(&removed, &removed).is_empty());
 }
 
 #[test]
 fn who_is_reached_elsewhere_than_before_is_told_with_both_addresses() {
-    let at = |address: &str| MemberSeen { addresses: vec![address.to_owned()], ..member(Status::Up) };
+    let at = |address: &str| MemberSnapshot { addresses: vec![address.to_owned()], ..member(Status::Up) };
     let moved = between(&scene(Some(at("10.0.0.2:7400"))), &scene(Some(at("10.0.0.7:7400"))));
     assert_eq!((moved.len(), moved[0].kind, moved[0].node), (1, Kind::MemberMoved, Some(NodeId(2))));
     assert_eq!(moved[0].text, "node 2 (n2) has another address: 10.0.0.7:7400, before 10.0.0.2:7400");
-    let removed = scene(Some(MemberSeen { part: MemberState::Removed, ..at("10.0.0.2:7400") }));
+    let removed = scene(Some(MemberSnapshot { part: MemberState::Removed, ..at("10.0.0.2:7400") }));
     assert_eq!(kinds(&removed, &scene(Some(at("10.0.0.7:7400")))), [Kind::MemberJoined]);
 }
 
 #[test]
 fn a_drain_is_told_of_with_its_reason_and_its_end() {
-    let drained = |why: Option<&str>| scene(Some(MemberSeen { drained: why.map(str::to_owned), ..member(Status::Up) }));
+    let drained =
+        |why: Option<&str>| scene(Some(MemberSnapshot { drained: why.map(str::to_owned), ..member(Status::Up) }));
     let begun = between(&drained(None), &drained(Some("a new disk")));
     assert_eq!((begun[0].kind, &*begun[0].text), (Kind::MemberDrained, "node 2 (n2) sends devices away: a new disk"));
     assert_eq!(kinds(&drained(Some("a new disk")), &drained(Some("a new fan"))), [Kind::MemberDrained]);
@@ -70,10 +74,10 @@ fn a_drain_is_told_of_with_its_reason_and_its_end() {
 
 #[test]
 fn a_change_of_owners_is_told_of_from_plan_to_rest() {
-    let at = |staged, planned, settled, both, read_next| Scene {
+    let at = |staged, planned, settled, both, read_next| ClusterSnapshot {
         staged,
-        layout: LayoutSeen { planned, settled, both, read_next },
-        ..Scene::default()
+        layout: LayoutSnapshot { planned, settled, both, read_next },
+        ..ClusterSnapshot::default()
     };
     let steps = [
         at(None, 1, 256, 0, 0),
@@ -101,15 +105,16 @@ fn a_change_of_owners_is_told_of_from_plan_to_rest() {
 
 #[test]
 fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
-    let with = |alarms: &[(u64, &str)]| Scene {
+    let with = |alarms: &[(u64, &str)]| ClusterSnapshot {
         alarms: alarms
             .iter()
             .map(|(subject, text)| {
-                let seen = AlarmSeen { since_ms: 0, cause: (*text).to_owned(), to_do: "Start it again.".to_owned() };
+                let seen =
+                    AlarmSnapshot { since_ms: 0, cause: (*text).to_owned(), to_do: "Start it again.".to_owned() };
                 (Key { code: Code::MemberDown, subject: Subject::Node(NodeId(*subject)) }, seen)
             })
             .collect(),
-        ..Scene::default()
+        ..ClusterSnapshot::default()
     };
     let (none, one) = (with(&[]), with(&[(2, "2 is down")]));
     assert_eq!(kinds(&none, &one), [Kind::AlarmRaised]);
@@ -117,7 +122,7 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
     assert_eq!(kinds(&one, &with(&[(3, "3 is down")])), [Kind::AlarmRaised, Kind::AlarmCleared]);
     assert_eq!(between(&one, &none)[0].code, Some("member_down"));
     assert_eq!(between(&none, &one)[0].text, "2 is down Start it again.");
-    let over = |at_ms| between(&one, &Scene { at_ms, ..none.clone() })[0].text.clone();
+    let over = |at_ms| between(&one, &ClusterSnapshot { at_ms, ..none.clone() })[0].text.clone();
     assert_eq!(over(12_900), "Over after 12 s: 2 is down", "nobody is told to do something any more");
     let long = [61_000, 2 * 3_600_000 + 5 * 60_000, 73 * 3_600_000].map(over);
     let stood = ["1 min 1 s", "2 h 5 min", "3 days 1 h"].map(|stood| format!("Over after {stood}: 2 is down"));
@@ -127,7 +132,7 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
 #[test]
 fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
     let event = || Event::of_all(Kind::LayoutAtRest, String::new());
-    let mut kept = Kept::default();
+    let mut kept = RecentEvents::default();
     assert_eq!((kept.after(0).missed, kept.after(1).missed), (false, true));
     for at in 0..EVENTS_KEPT as u64 + 10 {
         kept.push(at, event());
@@ -150,16 +155,17 @@ fn every_kind_is_found_by_its_name() {
 
 #[test]
 fn another_leader_a_pause_and_a_recovery_are_told_of_at_their_beginning_and_end() {
-    let led = |node, term| Scene { leader: Some((NodeId(node), term)), ..Scene::default() };
+    let led = |node, term| ClusterSnapshot { leader: Some((NodeId(node), term)), ..ClusterSnapshot::default() };
     assert_eq!(kinds(&led(1, 3), &led(2, 4)), [Kind::LeaderChanged]);
-    assert!(between(&led(1, 3), &led(1, 5)).is_empty() && between(&Scene::default(), &led(1, 1)).is_empty());
-    let paused = Scene { paused: Some("a backup".to_owned()), ..Scene::default() };
-    assert_eq!(kinds(&Scene::default(), &paused), [Kind::HandoffPaused]);
-    assert_eq!(kinds(&paused, &Scene::default()), [Kind::HandoffResumed]);
-    let lost = |why: &str| Scene { recovering: Some((NodeId(2), why.to_owned())), ..Scene::default() };
-    assert_eq!(kinds(&Scene::default(), &lost("a")), [Kind::RecoveryBegun]);
+    assert!(between(&led(1, 3), &led(1, 5)).is_empty() && between(&ClusterSnapshot::default(), &led(1, 1)).is_empty());
+    let paused = ClusterSnapshot { paused: Some("a backup".to_owned()), ..ClusterSnapshot::default() };
+    assert_eq!(kinds(&ClusterSnapshot::default(), &paused), [Kind::HandoffPaused]);
+    assert_eq!(kinds(&paused, &ClusterSnapshot::default()), [Kind::HandoffResumed]);
+    let lost =
+        |why: &str| ClusterSnapshot { recovering: Some((NodeId(2), why.to_owned())), ..ClusterSnapshot::default() };
+    assert_eq!(kinds(&ClusterSnapshot::default(), &lost("a")), [Kind::RecoveryBegun]);
     assert!(between(&lost("a"), &lost("a; b")).is_empty());
-    assert_eq!(kinds(&lost("a"), &Scene::default()), [Kind::RecoveryEnded]);
+    assert_eq!(kinds(&lost("a"), &ClusterSnapshot::default()), [Kind::RecoveryEnded]);
 }
 
 /// A look a second.

@@ -83,7 +83,7 @@ pub enum Answer {
 
 /// What is known of one owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Known {
+enum OwnerState {
     Nothing,
     /// What it holds, in short.
     Digest(Option<Context>),
@@ -93,7 +93,7 @@ enum Known {
     Gone,
 }
 
-impl Known {
+impl OwnerState {
     fn says_less_than(&self, before: &Self) -> bool {
         match (self, before) {
             (Self::Gone, Self::Object(_)) => true,
@@ -109,7 +109,7 @@ impl Known {
 #[derive(Debug)]
 struct Owner {
     id: NodeId,
-    known: Known,
+    known: OwnerState,
     /// Its object was asked for.
     asked_object: bool,
     /// What of the read was sent to it last.
@@ -146,7 +146,7 @@ impl Read {
                 all.push(owner);
             }
         }
-        let owner = |id| Owner { id, known: Known::Nothing, asked_object: false, written_back: None };
+        let owner = |id| Owner { id, known: OwnerState::Nothing, asked_object: false, written_back: None };
         let mut this = Self {
             kind,
             read,
@@ -173,7 +173,7 @@ impl Read {
     /// Asks the next owner of the read for its object; false where nobody is left.
     fn ask_object(&mut self) -> bool {
         let next = self.owners.iter_mut().find(|owner| {
-            let open = matches!(owner.known, Known::Nothing | Known::Digest(_));
+            let open = matches!(owner.known, OwnerState::Nothing | OwnerState::Digest(_));
             open && !owner.asked_object && self.read.owners.contains(&owner.id)
         });
         let Some(owner) = next else { return false };
@@ -186,22 +186,22 @@ impl Read {
     pub fn handle(&mut self, from: NodeId, input: Input, now_ms: u64) {
         let Some(at) = self.owners.iter().position(|owner| owner.id == from) else { return };
         let known = match input {
-            Input::Digest(context) => Known::Digest(context),
+            Input::Digest(context) => OwnerState::Digest(context),
             Input::Object(object) => {
                 let context = object.as_ref().map(|object| object.context.clone());
                 self.take(object);
-                Known::Object(context)
+                OwnerState::Object(context)
             }
             // Of less than what was sent last it says too little.
             Input::Held { round } if round != self.round => return,
-            Input::Held { .. } => Known::Object(self.owners.get(at).and_then(|owner| owner.written_back.clone())),
-            Input::Stale if self.answered => Known::Gone,
+            Input::Held { .. } => OwnerState::Object(self.owners.get(at).and_then(|owner| owner.written_back.clone())),
+            Input::Stale if self.answered => OwnerState::Gone,
             Input::Stale => {
                 self.answered = true;
                 self.todo.clear();
                 return self.todo.push_back(Effect::Refresh);
             }
-            Input::Refused => Known::Gone,
+            Input::Refused => OwnerState::Gone,
         };
         if let Some(owner) = self.owners.get_mut(at) {
             // What an owner has said it holds it still does, whatever an older answer says.
@@ -225,7 +225,7 @@ impl Read {
 
     /// The owners of the read that have answered.
     fn answered_by(&self) -> impl Iterator<Item = &Owner> {
-        let said = |owner: &&Owner| matches!(owner.known, Known::Digest(_) | Known::Object(_));
+        let said = |owner: &&Owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_));
         self.owners.iter().filter(said).filter(|owner| self.read.owners.contains(&owner.id))
     }
 
@@ -236,7 +236,7 @@ impl Read {
         let need = self.read.need.saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
         let answered = self.answered_by().count();
         if answered < need {
-            let open = self.owners.iter().filter(|owner| owner.known == Known::Nothing);
+            let open = self.owners.iter().filter(|owner| owner.known == OwnerState::Nothing);
             let open = open.filter(|owner| self.read.owners.contains(&owner.id)).count();
             if answered + open < need {
                 self.answer(Answer::NoQuorum { answered, need }, now_ms);
@@ -252,7 +252,7 @@ impl Read {
             return self.repair();
         }
         let silent: Vec<_> =
-            self.owners.iter().filter(|owner| owner.known == Known::Gone).map(|owner| owner.id).collect();
+            self.owners.iter().filter(|owner| owner.known == OwnerState::Gone).map(|owner| owner.id).collect();
         if !self.settle.iter().all(|rule| rule.can_be_met(&silent)) {
             return self.answer(Answer::NotSettled, now_ms);
         }
@@ -265,7 +265,7 @@ impl Read {
         let merged = self.merged.as_ref().map_or(&empty, |merged| &merged.context);
         let mut missing = false;
         for owner in self.owners.iter_mut().filter(|owner| self.read.owners.contains(&owner.id)) {
-            if let Known::Digest(Some(context)) = &owner.known
+            if let OwnerState::Digest(Some(context)) = &owner.known
                 && !merged.includes(context)
             {
                 missing = true;
@@ -282,8 +282,8 @@ impl Read {
     fn holders(&self) -> Vec<NodeId> {
         let Some(merged) = &self.merged else { return self.owners.iter().map(|owner| owner.id).collect() };
         let holds = |owner: &&Owner| match &owner.known {
-            Known::Digest(Some(context)) | Known::Object(Some(context)) => context.includes(&merged.context),
-            Known::Digest(None) | Known::Object(None) | Known::Nothing | Known::Gone => false,
+            OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => context.includes(&merged.context),
+            OwnerState::Digest(None) | OwnerState::Object(None) | OwnerState::Nothing | OwnerState::Gone => false,
         };
         self.owners.iter().filter(holds).map(|owner| owner.id).collect()
     }
@@ -293,7 +293,7 @@ impl Read {
         let Some(merged) = &self.merged else { return };
         for owner in &mut self.owners {
             let sent = owner.written_back.as_ref() == Some(&merged.context);
-            if !sent && owner.known != Known::Gone && !holders.contains(&owner.id) && whom(owner) {
+            if !sent && owner.known != OwnerState::Gone && !holders.contains(&owner.id) && whom(owner) {
                 owner.written_back = Some(merged.context.clone());
                 self.todo.push_back(Effect::WriteBack { to: owner.id, object: Arc::clone(merged), round: self.round });
             }
@@ -302,7 +302,7 @@ impl Read {
 
     /// Those that have said what they hold, and hold too little, are brought up to date.
     fn repair(&mut self) {
-        self.write_back(|owner| matches!(owner.known, Known::Digest(_) | Known::Object(_)));
+        self.write_back(|owner| matches!(owner.known, OwnerState::Digest(_) | OwnerState::Object(_)));
     }
 
     fn answer(&mut self, answer: Answer, now_ms: u64) {
@@ -328,7 +328,7 @@ impl Read {
     /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if !self.answered && now_ms >= self.hedge_at_ms {
-            let has_object = self.answered_by().any(|owner| matches!(owner.known, Known::Object(_)));
+            let has_object = self.answered_by().any(|owner| matches!(owner.known, OwnerState::Object(_)));
             let more = now_ms < self.deadline_ms && !has_object && self.ask_object();
             self.hedge_at_ms = if more { now_ms + HEDGE_MS } else { u64::MAX };
         }
@@ -338,8 +338,8 @@ impl Read {
             self.answer(why, now_ms);
         }
         if self.answered && now_ms >= self.open_until_ms {
-            for owner in self.owners.iter_mut().filter(|owner| owner.known == Known::Nothing) {
-                owner.known = Known::Gone;
+            for owner in self.owners.iter_mut().filter(|owner| owner.known == OwnerState::Nothing) {
+                owner.known = OwnerState::Gone;
             }
         }
     }
@@ -347,6 +347,6 @@ impl Read {
     /// Whether it needs nothing more.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.answered && self.todo.is_empty() && self.owners.iter().all(|owner| owner.known != Known::Nothing)
+        self.answered && self.todo.is_empty() && self.owners.iter().all(|owner| owner.known != OwnerState::Nothing)
     }
 }

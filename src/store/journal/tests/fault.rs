@@ -22,12 +22,12 @@ type Ack = oneshot::Receiver<Result<(), NotCommitted>>;
 
 /// What the follower was told.
 #[derive(Debug, Default)]
-struct Told {
+struct Notifications {
     committed: Records,
     refused: Records,
 }
 
-struct Notes(Arc<Mutex<Told>>);
+struct Notes(Arc<Mutex<Notifications>>);
 
 impl Follower for Notes {
     fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, _: Position) {
@@ -47,7 +47,7 @@ impl Follower for Notes {
 struct Rig {
     disk: MemoryDisk,
     journal: Journal<MemoryDisk>,
-    told: Arc<Mutex<Told>>,
+    told: Arc<Mutex<Notifications>>,
     poisoned: Arc<AtomicUsize>,
 }
 
@@ -56,7 +56,7 @@ impl Rig {
         let disk = MemoryDisk::default();
         let log = open(&disk, sizes).unwrap().log;
         disk.plan(faults);
-        let (told, poisoned) = (Arc::<Mutex<Told>>::default(), Arc::<AtomicUsize>::default());
+        let (told, poisoned) = (Arc::<Mutex<Notifications>>::default(), Arc::<AtomicUsize>::default());
         let count = Arc::clone(&poisoned);
         let on_poison = Box::new(move |_: &_| {
             count.fetch_add(1, Ordering::SeqCst);

@@ -6,7 +6,7 @@ use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
 use crate::check::body_of;
 use crate::control::View;
-use crate::disk::{Place, Record};
+use crate::disk::{KeyId, Record};
 use crate::faults::Fault;
 use crate::io::{Event, Io};
 use crate::node::{Node, Then, tombstones};
@@ -67,7 +67,7 @@ pub enum Work {
         /// The core.
         core: Box<Write>,
         /// The key.
-        place: Place,
+        place: KeyId,
         /// What was asked for, to mint it again above a higher stamp.
         wanted: Box<Wanted>,
         /// What was minted, of which all that is sent has heard.
@@ -80,7 +80,7 @@ pub enum Work {
         /// The core.
         core: Box<Read>,
         /// The key.
-        place: Place,
+        place: KeyId,
     },
     /// A write that an owner does.
     Forward {
@@ -96,7 +96,7 @@ pub enum Work {
         /// Who.
         to: NodeId,
         /// The key.
-        place: Place,
+        place: KeyId,
     },
     /// A question about a slot on its way.
     Question {
@@ -288,7 +288,7 @@ impl Node {
         update
     }
 
-    fn next_mint(&self, io: &Io, place: Place) -> NewVersion {
+    fn next_mint(&self, io: &Io, place: KeyId) -> NewVersion {
         let partition = io.partition_of[usize::from(place)];
         let counter = self.minted.get(&partition).copied().unwrap_or(0) + 1;
         let above = self.highest.get(&partition).copied().flatten();
@@ -355,12 +355,12 @@ impl Node {
     }
 
     /// A device wants to read.
-    pub(super) fn read(&mut self, io: &mut Io, reply: ReplyTo, place: Place, all: bool) {
+    pub(super) fn read(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, all: bool) {
         let deadline = io.queue.now() + BUDGET;
         self.begin_read(io, reply, place, all, deadline);
     }
 
-    fn begin_read(&mut self, io: &mut Io, reply: ReplyTo, place: Place, all: bool, deadline: Us) {
+    fn begin_read(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, all: bool, deadline: Us) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
         let slot = Self::slot(&view, io.partition_of[usize::from(place)]);
@@ -510,7 +510,7 @@ impl Node {
         }
     }
 
-    fn do_write(&mut self, io: &mut Io, id: u64, place: Place, effect: write::Effect) {
+    fn do_write(&mut self, io: &mut Io, id: u64, place: KeyId, effect: write::Effect) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
         match effect {
@@ -548,7 +548,7 @@ impl Node {
         context
     }
 
-    fn remint(&mut self, io: &mut Io, id: u64, place: Place, above: Stamp) {
+    fn remint(&mut self, io: &mut Io, id: u64, place: KeyId, above: Stamp) {
         let Some(Work::Write { wanted, dot, is_repeat, .. }) = self.jobs.get(&id).map(|job| &job.work) else { return };
         let (wanted, dot, is_repeat) = (wanted.clone(), *dot, *is_repeat);
         let mint = self.next_mint(io, place);
@@ -592,7 +592,7 @@ impl Node {
     }
 
     /// The rules of the newest epoch that this node knows.
-    fn refresh_write(&mut self, io: &mut Io, id: u64, place: Place) {
+    fn refresh_write(&mut self, io: &mut Io, id: u64, place: KeyId) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
         let slot = Self::slot(&view, io.partition_of[usize::from(place)]);
@@ -608,7 +608,7 @@ impl Node {
     }
 
     /// What stands here now of a write's key, with the write in it or what came after it; and notes the floor.
-    fn object_again(&mut self, io: &Io, id: u64, place: Place) -> Option<Arc<Object>> {
+    fn object_again(&mut self, io: &Io, id: u64, place: KeyId) -> Option<Arc<Object>> {
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let job = self.jobs.get_mut(&id)?;
         job.floor = floor;
@@ -664,7 +664,7 @@ impl Node {
         }
     }
 
-    fn do_read(&mut self, io: &mut Io, id: u64, place: Place, effect: read::Effect) {
+    fn do_read(&mut self, io: &mut Io, id: u64, place: KeyId, effect: read::Effect) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
         match effect {

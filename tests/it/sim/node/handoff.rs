@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::control::View;
-use crate::disk::{Place, Record};
+use crate::disk::{KeyId, Record};
 use crate::io::Io;
 use crate::marks::Note;
 use crate::node::coordinate::{BUDGET, Work};
@@ -19,7 +19,7 @@ use crate::wire::{Ask, Tell};
 #[derive(Debug)]
 pub struct Pulling {
     sources: Sources,
-    pull: Pull<Place>,
+    pull: Pull<KeyId>,
 }
 
 /// The slots on their way.
@@ -59,7 +59,7 @@ impl Node {
     }
 
     /// Tells a pull something, and does what it wants done.
-    fn pull_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Pull<Place>, u64)) {
+    fn pull_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Pull<KeyId>, u64)) {
         let now_ms = io.now_ms();
         let Some(pulling) = self.pulls.get_mut(&partition) else { return };
         tell(&mut pulling.pull, now_ms);
@@ -116,8 +116,8 @@ impl Node {
             Tell::Digests(digests, more) => {
                 let last = digests.last().map(|(place, _)| *place);
                 let mine =
-                    |place: Place| self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint);
-                let differs = |(place, theirs): &(Place, u64)| mine(*place) != Some(*theirs);
+                    |place: KeyId| self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint);
+                let differs = |(place, theirs): &(KeyId, u64)| mine(*place) != Some(*theirs);
                 let (differing, same): (Vec<_>, Vec<_>) = digests.iter().partition(|digest| differs(digest));
                 let differing = differing.into_iter().map(|(place, _)| place).collect();
                 // What is the same here may be on its way to the disk still; the slot counts as merged only behind it.
@@ -138,8 +138,8 @@ impl Node {
         io: &mut Io,
         partition: PartitionId,
         question: u64,
-        differing: Vec<Place>,
-        last: Option<Place>,
+        differing: Vec<KeyId>,
+        last: Option<KeyId>,
         more: bool,
     ) {
         self.pull_on(io, partition, |pull, now_ms| pull.digests(question, differing, last, more, now_ms));
@@ -160,7 +160,7 @@ impl Node {
             }
             if view.layout.may_forget(self.id, partition, bucket.numbers) {
                 io.trace(|| format!("n{} forgets k{number}", self.id));
-                self.submit(io, Record::Forgotten(Place::try_from(number).unwrap_or_default()), None);
+                self.submit(io, Record::Forgotten(KeyId::try_from(number).unwrap_or_default()), None);
                 forgot = true;
             }
         }
@@ -170,7 +170,7 @@ impl Node {
     }
 
     /// An owner that was silent is told what it missed.
-    pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, place: Place) {
+    pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, place: KeyId) {
         let slot = Self::slot(view, io.partition_of[usize::from(place)]);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
         let object = self.disk.durable.objects[usize::from(place)].clone();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::control::View;
-use crate::disk::{Place, Record};
+use crate::disk::{KeyId, Record};
 use crate::io::{Io, node_of};
 use crate::node::coordinate::{BUDGET, Job, Work};
 use crate::node::{Node, Then};
@@ -32,7 +32,7 @@ pub struct Repairs {
 
 #[derive(Debug)]
 struct Comparing {
-    core: Compare<Place>,
+    core: Compare<KeyId>,
     /// In which it was begun: in another one nobody answers.
     epoch: u64,
     /// What was asked last.
@@ -47,12 +47,12 @@ struct Comparing {
 enum Asked {
     Nothing,
     Leaves,
-    Digests(Leaves, Option<Place>),
-    Again(Vec<Place>),
+    Digests(Leaves, Option<KeyId>),
+    Again(Vec<KeyId>),
     Objects,
 }
 
-fn bytes(place: Place) -> [u8; 2] {
+fn bytes(place: KeyId) -> [u8; 2] {
     place.to_le_bytes()
 }
 
@@ -96,12 +96,12 @@ impl Node {
     }
 
     /// What this node and another one both hold of a partition: places with fingerprints.
-    fn shared(&self, io: &Io, other: NodeId, partition: PartitionId) -> Vec<(Place, u64)> {
+    fn shared(&self, io: &Io, other: NodeId, partition: PartitionId) -> Vec<(KeyId, u64)> {
         let view = io.log.view(self.view);
         let held = |number: usize| {
             let counts = io.partition_of[number] == partition && self.shares(io, view, other, number);
             let print = self.disk.durable.print(number).filter(|_| counts)?;
-            Some((Place::try_from(number).unwrap_or(Place::MAX), print))
+            Some((KeyId::try_from(number).unwrap_or(KeyId::MAX), print))
         };
         (0..io.partition_of.len()).filter_map(held).collect()
     }
@@ -118,8 +118,8 @@ impl Node {
         other: NodeId,
         partition: PartitionId,
         leaves: Leaves,
-        after: Option<Place>,
-    ) -> Vec<(Place, u64)> {
+        after: Option<KeyId>,
+    ) -> Vec<(KeyId, u64)> {
         let mut all = self.shared(io, other, partition);
         all.retain(|(place, _)| after.is_none_or(|after| *place > after) && leaves.has(&bytes(*place)));
         all
@@ -132,7 +132,7 @@ impl Node {
         }
         let mut root = Root { sum: 0, settled: true };
         for (number, of) in io.partition_of.iter().enumerate() {
-            let place = Place::try_from(number).unwrap_or(Place::MAX);
+            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if *of != partition {
                 continue;
             }
@@ -160,7 +160,7 @@ impl Node {
                 Tell::Digests(page, more)
             }
             Ask::DigestsOf(partition, places) if self.may_give(io, partition) => {
-                let digest = |place: Place| Some((place, self.newest_print(place)?));
+                let digest = |place: KeyId| Some((place, self.newest_print(place)?));
                 Tell::Digests(places.into_iter().filter_map(digest).collect(), false)
             }
             _ => Tell::Refused(Why::NotYet),
@@ -168,7 +168,7 @@ impl Node {
         self.tell(io, from, job, tell);
     }
 
-    fn newest_print(&self, place: Place) -> Option<u64> {
+    fn newest_print(&self, place: KeyId) -> Option<u64> {
         self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint)
     }
 
@@ -195,7 +195,7 @@ impl Node {
         io: &mut Io,
         other: NodeId,
         partition: PartitionId,
-        tell: impl FnOnce(&mut Compare<Place>, u64),
+        tell: impl FnOnce(&mut Compare<KeyId>, u64),
     ) {
         let (pair, now_ms) = ((other, partition), io.now_ms());
         let Some(comparing) = self.repairs.comparing.get_mut(&pair) else { return };
@@ -215,7 +215,7 @@ impl Node {
         }
     }
 
-    fn perform(&mut self, io: &mut Io, other: NodeId, partition: PartitionId, effect: Effect<Place>) {
+    fn perform(&mut self, io: &mut Io, other: NodeId, partition: PartitionId, effect: Effect<KeyId>) {
         let (question, asked, ask) = match effect {
             Effect::AskLeaves { question } => (question, Asked::Leaves, Ask::Leaves(partition)),
             Effect::AskDigests { question, leaves, after } => {
@@ -264,9 +264,9 @@ impl Node {
                 });
             }
             (Asked::Again(places), Tell::Digests(theirs, _)) => {
-                let theirs: BTreeMap<Place, u64> = theirs.into_iter().collect();
-                let pair = |place: &Place| Pair { mine: self.newest_print(*place), theirs: theirs.get(place).copied() };
-                let now: BTreeMap<Place, Pair> = places.iter().map(|place| (*place, pair(place))).collect();
+                let theirs: BTreeMap<KeyId, u64> = theirs.into_iter().collect();
+                let pair = |place: &KeyId| Pair { mine: self.newest_print(*place), theirs: theirs.get(place).copied() };
+                let now: BTreeMap<KeyId, Pair> = places.iter().map(|place| (*place, pair(place))).collect();
                 self.compare_on(io, other, partition, |core, now_ms| core.looked_again(question, &now, now_ms));
             }
             (Asked::Objects, Tell::Objects(objects, _)) => {
@@ -307,9 +307,9 @@ impl Node {
         other: NodeId,
         partition: PartitionId,
         question: u64,
-        places: Vec<(Place, Option<u64>)>,
+        places: Vec<(KeyId, Option<u64>)>,
     ) {
-        let here = |place: Place| self.disk.durable.objects[usize::from(place)].clone();
+        let here = |place: KeyId| self.disk.durable.objects[usize::from(place)].clone();
         let differing: Vec<_> = places
             .into_iter()
             .filter_map(|(place, theirs)| Some((place, here(place).filter(|mine| Some(mine.fingerprint()) != theirs)?)))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, PartitionId};
-use crate::disk::{Place, Record};
+use crate::disk::{KeyId, Record};
 use crate::io::Io;
 use crate::node::{Node, ReplyTo, Then};
 use crate::proto::kv::bucket::Kind;
@@ -59,7 +59,7 @@ impl Node {
                 if !self.may_give(io, partition) {
                     return self.tell(io, from, job, Tell::Refused(Why::NotYet));
                 }
-                let object = |place: Place| Some((place, self.disk.durable.objects[usize::from(place)].clone()?));
+                let object = |place: KeyId| Some((place, self.disk.durable.objects[usize::from(place)].clone()?));
                 let objects = places.into_iter().filter_map(object).collect();
                 let mine = self.floors_of(partition);
                 self.tell_at(io, from, job, mine, Tell::Objects(objects, false));
@@ -75,7 +75,7 @@ impl Node {
     pub(super) fn merge_for(
         &mut self,
         io: &mut Io,
-        place: Place,
+        place: KeyId,
         object: &Arc<Object>,
         (kind, floor): (Kind, u64),
         then: Then,
@@ -101,7 +101,7 @@ impl Node {
         true
     }
 
-    fn is_below_floor(&self, io: &Io, place: Place, floor: u64) -> bool {
+    fn is_below_floor(&self, io: &Io, place: KeyId, floor: u64) -> bool {
         self.disk.newest.objects[usize::from(place)].is_none()
             && floor < self.floor(io.partition_of[usize::from(place)])
     }
@@ -110,7 +110,7 @@ impl Node {
     pub(super) fn merge_here(
         &mut self,
         io: &mut Io,
-        place: Place,
+        place: KeyId,
         object: &Arc<Object>,
         (kind, floor): (Kind, u64),
     ) -> bool {
@@ -126,7 +126,7 @@ impl Node {
     }
 
     /// What was asked to be merged is durable.
-    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, place: Place, round: u32) {
+    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, place: KeyId, round: u32) {
         // While it became durable this node may have given the slot's new owners all that it had.
         if Self::slot(io.log.view(self.view), io.partition_of[usize::from(place)]).is_too_late(epoch) {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
@@ -136,7 +136,7 @@ impl Node {
     }
 
     /// What stands in an lww bucket's place.
-    pub(super) fn top(&self, io: &Io, place: Place) -> Option<(Stamp, Dot)> {
+    pub(super) fn top(&self, io: &Io, place: KeyId) -> Option<(Stamp, Dot)> {
         let kind = io.log.view(self.view).buckets[io.bucket_of[usize::from(place)]].kind;
         let object = self.disk.newest.objects[usize::from(place)].as_ref().filter(|_| kind == Kind::Lww);
         object.and_then(|object| object.top())
@@ -149,14 +149,14 @@ impl Node {
         slot.may_give(self.id, self.marks.durable.adopted)
     }
 
-    fn page(&mut self, io: &mut Io, to: NodeId, job: u64, partition: PartitionId, after: Option<Place>, whole: bool) {
+    fn page(&mut self, io: &mut Io, to: NodeId, job: u64, partition: PartitionId, after: Option<KeyId>, whole: bool) {
         if !self.may_give(io, partition) {
             return self.tell(io, to, job, Tell::Refused(Why::NotYet));
         }
         let view = self.view(io);
         let (slot, mut found) = (Self::slot(&view, partition), Vec::new());
         for (number, object) in self.disk.durable.objects.iter().enumerate() {
-            let place = Place::try_from(number).unwrap_or(Place::MAX);
+            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if let Some(object) = object
                 && io.partition_of[number] == partition
                 && after.is_none_or(|after| place > after)
@@ -179,7 +179,7 @@ impl Node {
 
 /// None of a question about many.
 pub(super) fn partition_of(io: &Io, ask: &Ask) -> Option<PartitionId> {
-    let of = |place: Place| io.partition_of[usize::from(place)];
+    let of = |place: KeyId| io.partition_of[usize::from(place)];
     Some(match ask {
         Ask::Merge(place, _, _) | Ask::Digest(place) | Ask::Object(place) => of(*place),
         Ask::Forward(wanted, _) => of(wanted.place),

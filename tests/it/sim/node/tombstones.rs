@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::control::View;
-use crate::disk::{Place, Record};
+use crate::disk::{KeyId, Record};
 use crate::io::{Io, node_of};
 use crate::marks::Note;
 use crate::node::coordinate::{BUDGET, Job, Work};
@@ -27,7 +27,7 @@ type Agreed = (NodeId, u64, Vec<bool>);
 /// Tombstones that are about to go.
 #[derive(Debug, Default)]
 pub struct Purges {
-    running: BTreeMap<PartitionId, Purge<Place>>,
+    running: BTreeMap<PartitionId, Purge<KeyId>>,
     next_look: Us,
     /// A floor is on its way to the disk: which, and who waits for it with which answer; none: this node's own purge.
     raising: Vec<(PartitionId, u64, Option<Agreed>)>,
@@ -109,8 +109,8 @@ impl Node {
     }
 
     /// Tombstones that may go, of partitions of which this node is the first owner.
-    fn tombstones_by_partition(&self, io: &Io, view: &View) -> BTreeMap<PartitionId, Vec<(Place, u64)>> {
-        let mut tombstones: BTreeMap<PartitionId, Vec<(Place, u64)>> = BTreeMap::new();
+    fn tombstones_by_partition(&self, io: &Io, view: &View) -> BTreeMap<PartitionId, Vec<(KeyId, u64)>> {
+        let mut tombstones: BTreeMap<PartitionId, Vec<(KeyId, u64)>> = BTreeMap::new();
         for (number, partition) in io.partition_of.iter().enumerate() {
             let Some(object) = &self.disk.durable.objects[number] else { continue };
             let numbers = view.buckets[io.bucket_of[number]].numbers;
@@ -119,14 +119,14 @@ impl Node {
                 && slot.is_owner(self.id, numbers)
                 && self.is_tombstone(io, object)
             {
-                let place = Place::try_from(number).unwrap_or(Place::MAX);
+                let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
                 tombstones.entry(*partition).or_default().push((place, object.fingerprint()));
             }
         }
         tombstones
     }
 
-    fn purge_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Purge<Place>, u64)) {
+    fn purge_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Purge<KeyId>, u64)) {
         let now_ms = io.now_ms();
         let Some(core) = self.purges.running.get_mut(&partition) else { return };
         tell(core, now_ms);
@@ -218,13 +218,13 @@ impl Node {
         job: u64,
         partition: PartitionId,
         floor: u64,
-        tombstones: &[(Place, u64)],
+        tombstones: &[(KeyId, u64)],
     ) {
         let view = self.view(io);
         if !self.may_purge(&view, partition) {
             return self.tell(io, from, job, Tell::Refused(Why::NotYet));
         }
-        let agrees = |(place, print): &(Place, u64)| {
+        let agrees = |(place, print): &(KeyId, u64)| {
             let numbers = view.buckets[io.bucket_of[usize::from(*place)]].numbers;
             let owned = Self::slot(&view, partition).is_owner(self.id, numbers);
             match &self.disk.newest.objects[usize::from(*place)] {
@@ -250,7 +250,7 @@ impl Node {
         job: u64,
         partition: PartitionId,
         floor: u64,
-        tombstones: &[(Place, u64)],
+        tombstones: &[(KeyId, u64)],
     ) {
         if self.floor(partition) < floor {
             return self.tell(io, from, job, Tell::Refused(Why::NotYet));
@@ -261,7 +261,7 @@ impl Node {
     }
 
     /// Removes what is unchanged; how many that is.
-    fn remove(&mut self, io: &mut Io, tombstones: &[(Place, u64)], to: Option<(NodeId, u64)>) -> usize {
+    fn remove(&mut self, io: &mut Io, tombstones: &[(KeyId, u64)], to: Option<(NodeId, u64)>) -> usize {
         let mut count = 0;
         for (place, print) in tombstones {
             let held = self.disk.newest.objects[usize::from(*place)].clone();

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use crate::base::id::OpId;
 use crate::check::{Promise, Violation};
-use crate::client::{Doing, PATIENCE, TRIES, Wish};
-use crate::disk::Place;
+use crate::client::{Doing, Intent, PATIENCE, TRIES};
+use crate::disk::KeyId;
 use crate::io::Event;
 use crate::queue::Us;
 use crate::wire::{Ended, Wanted, Word};
@@ -39,15 +39,15 @@ impl World {
         if self.calm && now > crate::world::ROUGH + LAST_READS {
             // Everything is well for long: each key is read once more.
             match self.last_reads.iter().position(|read| !*read) {
-                Some(place) => (doing.place, doing.wish, doing.basis) = (place, Wish::Read, None),
+                Some(place) => (doing.place, doing.wish, doing.basis) = (place, Intent::Read, None),
                 None => return,
             }
         }
         match doing.wish {
-            Wish::Read => doing.began = Some(self.io.reference.read_begins(now, doing.place)),
-            Wish::Put | Wish::Delete => {
+            Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.place)),
+            Intent::Put | Intent::Delete => {
                 let basis = doing.basis.clone().unwrap_or_default();
-                self.io.reference.write_begins(now, doing.place, op, &basis, matches!(doing.wish, Wish::Delete));
+                self.io.reference.write_begins(now, doing.place, op, &basis, matches!(doing.wish, Intent::Delete));
             }
         }
         self.clients[client].doing = Some(doing);
@@ -76,11 +76,11 @@ impl World {
         let turn = device.turn;
         let Some(doing) = &mut device.doing else { return };
         doing.tries += 1;
-        let place = Place::try_from(doing.place).unwrap_or_default();
+        let place = KeyId::try_from(doing.place).unwrap_or_default();
         let word = match doing.wish {
-            Wish::Read => Word::Read { client, turn, place, all: false },
-            Wish::Put | Wish::Delete => {
-                let delete = matches!(doing.wish, Wish::Delete);
+            Intent::Read => Word::Read { client, turn, place, all: false },
+            Intent::Put | Intent::Delete => {
+                let delete = matches!(doing.wish, Intent::Delete);
                 let wanted = Wanted { place, op: doing.op, keyed: doing.keyed, basis: doing.basis.clone(), delete };
                 Word::Write { client, turn, wanted: Box::new(wanted) }
             }
@@ -109,7 +109,7 @@ impl World {
             return self.io.check(Err(Violation(Promise::Answered, text)));
         }
         // What may have been done is asked for again only under its name.
-        if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.wish, Wish::Read) {
+        if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.wish, Intent::Read) {
             return self.done(client);
         }
         self.ask(client);
@@ -119,11 +119,11 @@ impl World {
     fn repeat_late(&mut self, client: usize, doing: &Doing) {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let wanted = Wanted {
-            place: Place::try_from(doing.place).unwrap_or_default(),
+            place: KeyId::try_from(doing.place).unwrap_or_default(),
             op: doing.op,
             keyed: true,
             basis: doing.basis.clone(),
-            delete: matches!(doing.wish, Wish::Delete),
+            delete: matches!(doing.wish, Intent::Delete),
         };
         let word = Word::Write { client, turn: 0, wanted: Box::new(wanted) };
         let (life, delay) = (self.io.lives[host].0, self.io.rng.within(1_000, 10_000_000));
