@@ -109,7 +109,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
         Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
         Command::Shared => shared::shared(&client()?, as_json).await,
-        Command::Where(options) => cluster::whereabouts(&client()?, options, as_json).await,
+        Command::Where(options) => cluster::key_location(&client()?, options, as_json).await,
         Command::Invite(options) => cluster::invite(&client()?, options, as_json).await,
         Command::Leave(options) => cluster::leave(&client()?, options, as_json).await,
         Command::Remove(options) => cluster::remove(&client()?, options, as_json).await,
@@ -392,8 +392,8 @@ async fn serve(
     let telling = worker::vital("timeline", node.clone().keep_timeline());
     worker::vital("crashes", node.clone().keep_crashes(panics));
     let talking = worker::vital("members", node.clone().keep_members(way));
-    worker::vital("said", node.clone().keep_said(said));
-    let reloading = worker::vital("reload", live.watch(signals.hangup, node.hear_reloads()));
+    worker::vital("said", node.clone().keep_announced(said));
+    let reloading = worker::vital("reload", live.watch(signals.hangup, node.reload_requests()));
     let spare = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let serving =
@@ -456,13 +456,13 @@ fn keep_all(node: &Node) {
     kept("ring", node, Node::keep_ring);
     kept("views", node, Node::follow_views);
     kept("surveys", node, Node::keep_surveyed);
-    kept("repair", node, Node::keep_equal);
+    kept("repair", node, Node::keep_repaired);
     kept("events", node, Node::keep_events);
-    kept("standing", node, Node::keep_standing);
+    kept("standing", node, Node::keep_durability);
     kept("tombstones", node, Node::keep_purged);
     kept("clock", node, Node::keep_clock);
     kept("backups", node, Node::keep_backups);
-    kept("black box", node, Node::keep_box);
+    kept("black box", node, Node::keep_blackbox);
     kept("operators", node, Node::keep_operators);
     kept("updates", node, Node::keep_updates);
     kept("tasks", node, Node::keep_tasks);

@@ -213,11 +213,11 @@ const ROUTES: &[Route] = &[
 /// What is served to browsers.
 #[must_use]
 pub fn face() -> RouteSet {
-    RouteSet { rows: ROUTES, dress, refuse: page::refuse_at_the_gate, under: "/" }
+    RouteSet { rows: ROUTES, layers, refuse: page::refuse_at_the_gate, under: "/" }
 }
 
-fn dress(node: &Node, router: Router<Node>) -> Router<Node> {
+fn layers(node: &Node, router: Router<Node>) -> Router<Node> {
     let router = router.layer(Extension(Arc::<Drawn>::default())).layer(Extension(Arc::<Imports>::default()));
-    let router = router.layer(middleware::from_fn_with_state(node.clone(), page::dress));
-    router.layer(middleware::from_fn(under_path::lead_back))
+    let router = router.layer(middleware::from_fn_with_state(node.clone(), page::wrap_response));
+    router.layer(middleware::from_fn(under_path::add_prefix))
 }

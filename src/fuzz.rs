@@ -146,7 +146,7 @@ pub fn control(bytes: &[u8]) {
         assert_eq!(RequestFrame::unseal(&question.seal()), Some(question.clone()));
         match question.ask {
             Request::Append { lines, .. } => lines.into_iter().for_each(|line| drop(line.entry())),
-            Request::Piece { seated, .. } => drop(seated.stored()),
+            Request::Piece { membership, .. } => drop(membership.stored()),
             Request::Vote { .. }
             | Request::Propose(_)
             | Request::HearLeader { .. }

@@ -56,8 +56,8 @@ pub async fn restore(
     let (parts, body) = request.into_parts();
     let query = Query::parse(&parts.uri, &["bucket", "as"])?;
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
-    let wish = RestoreOptions { bucket: text("bucket")?, called: text("as")? };
-    let restore = node.begin_restore(&caller, wish, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
+    let options = RestoreOptions { bucket: text("bucket")?, called: text("as")? };
+    let restore = node.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }

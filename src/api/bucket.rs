@@ -73,8 +73,8 @@ pub async fn make(
 ) -> Result<(StatusCode, Json<Value>), Problem> {
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
-    let wish = wish(body::document(&node, &parts.headers, body).await?)?;
-    let made = node.put_bucket(&caller, &name, wish).await?;
+    let options = options(body::document(&node, &parts.headers, body).await?)?;
+    let made = node.put_bucket(&caller, &name, options).await?;
     let bucket = node.bucket_view(&name).await?;
     Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&name, &bucket))))
 }
@@ -84,10 +84,10 @@ pub async fn make(
 /// # Errors
 /// As `PUT`.
 pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
-    wish(body::from_json(bytes)?).map(|_wish| ())
+    options(body::from_json(bytes)?).map(|_wish| ())
 }
 
-fn wish(document: Document) -> Result<BucketOptions, Problem> {
+fn options(document: Document) -> Result<BucketOptions, Problem> {
     let kind = document.kind.as_deref().map(parse_kind).transpose()?;
     let ttl_ms = match document.ttl {
         None => None,

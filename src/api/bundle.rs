@@ -22,7 +22,7 @@ struct OptionsDocument {
 }
 
 /// What a body asks for, where no node runs that could read it.
-pub(super) fn wish(body: &[u8]) -> Result<BundleOptions, Problem> {
+pub(super) fn options(body: &[u8]) -> Result<BundleOptions, Problem> {
     let OptionsDocument { small, hide_names } = body::from_json(if body.is_empty() { b"{}" } else { body })?;
     Ok(BundleOptions { small, hide_names })
 }

@@ -235,8 +235,8 @@ pub async fn commit_plan(
 }
 
 /// `GET /v1/where/{bucket}/{key}`.
-pub async fn whereabouts(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
+pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
     let (bucket, key) = path::bucket_and_key_of_where(uri.path())?;
     Query::parse(&uri, &[])?;
-    Ok(Json(node.whereabouts(&bucket, &key).await?))
+    Ok(Json(node.key_location(&bucket, &key).await?))
 }

@@ -76,7 +76,7 @@ impl Stream {
             }
         }
         self.ended = !self.follows;
-        if !self.node.is_welcome(&self.caller, Need::Observe) {
+        if !self.node.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
         self.events.mark_unchanged();

@@ -91,7 +91,7 @@ impl Stream {
                 () = self.node.drained() => return None,
             }
         }
-        if !self.node.is_welcome(&self.caller, Need::Observe) {
+        if !self.node.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
         let page = self.follower.next(&self.node).await;

@@ -47,7 +47,7 @@ const ROUTES: &[Route<Rescue>] = &[
 /// What a rescue console serves to programs.
 #[must_use]
 pub fn face() -> RouteSet {
-    RouteSet { rows: ROUTES, dress: |_, router| router, refuse: rescue::as_document }
+    RouteSet { rows: ROUTES, layers: |_, router| router, refuse: rescue::as_document }
 }
 
 /// `GET /healthz`: the process answers. Whoever would restart it for another word would only disturb it.
@@ -79,7 +79,7 @@ async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, P
 }
 
 async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(StatusCode, Json<BundleView>), Problem> {
-    let bundle = rescue.make_bundle(bundle::wish(&body)?).await?;
+    let bundle = rescue.make_bundle(bundle::options(&body)?).await?;
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 

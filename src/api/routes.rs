@@ -154,9 +154,9 @@ pub const ROUTES: &[Route] = &[
     // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
     // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
     Route::new("GET", WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", || {
-        get(cluster::whereabouts)
+        get(cluster::key_location)
     }),
-    Route::new("GET", WHERE_EMPTY, Need::Observe, "An empty key is refused", || get(cluster::whereabouts)),
+    Route::new("GET", WHERE_EMPTY, Need::Observe, "An empty key is refused", || get(cluster::key_location)),
     Route::new("POST", "/v1/invites", Need::Admin, "An invite for one machine; shown once", || post(cluster::invite)),
     Route::new("POST", "/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", || {
         post(cluster::leave)
@@ -276,5 +276,5 @@ pub fn is_empty_key(path: &str) -> bool {
 /// What is served to devices and programs.
 #[must_use]
 pub fn face() -> RouteSet {
-    RouteSet { rows: ROUTES, dress: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
+    RouteSet { rows: ROUTES, layers: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
 }

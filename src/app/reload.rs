@@ -77,9 +77,9 @@ impl Live {
                     Some(()) => self.reload_for_owner().await,
                     None => return,
                 },
-                wish = wishes.recv() => match wish {
+                request = wishes.recv() => match request {
                     // Who has gone does not hear the answer.
-                    Some(wish) => { let _gone = wish.send(self.reload()); }
+                    Some(request) => { let _gone = request.send(self.reload()); }
                     None => return,
                 },
                 _ = every.tick() => {
@@ -154,7 +154,7 @@ impl Live {
     /// A reload by signal: its outcome is in the log, and in the audit where something was done.
     async fn reload_for_owner(&mut self) {
         let Ok(done) = self.reload() else { return };
-        if let Err(error) = self.node.tell_reload(&Caller::local(), &done).await {
+        if let Err(error) = self.node.audit_reload(&Caller::local(), &done).await {
             tracing::error!(%error, "the reload is not in the audit");
         }
     }

@@ -243,7 +243,7 @@ impl CrashBuffer {
 
     /// All that it tells. What is torn or not ours is left out.
     #[must_use]
-    pub fn story(&self) -> CrashContext {
+    pub fn crash_context(&self) -> CrashContext {
         let who: Option<WorkerIdentity> = self.slot(Slot::Who);
         let names = who.as_ref().map(|who| who.work.clone()).unwrap_or_default();
         let doing = names.into_iter().take(WORK_KINDS).enumerate().map(|(at, what)| WorkInProgress {
@@ -416,7 +416,7 @@ pub fn note_panic(said: &PanicRecord) {
 }
 
 /// The worker has taken care of all panics up to this one.
-pub fn note_told(number: u64) {
+pub fn note_panics_reported(number: u64) {
     if let Some(word) = BOARD.get().and_then(|board| board.word(word::TOLD)) {
         word.fetch_max(number, Ordering::SeqCst);
     }
@@ -424,9 +424,9 @@ pub fn note_told(number: u64) {
 
 /// All that this process has noted so far; `None` without a deck.
 #[must_use]
-pub fn own_story() -> Option<CrashContext> {
+pub fn own_crash_context() -> Option<CrashContext> {
     let board = BOARD.get()?;
-    Some(CrashBuffer { file: board.file.try_clone().ok()? }.story())
+    Some(CrashBuffer { file: board.file.try_clone().ok()? }.crash_context())
 }
 
 /// A piece of work from its begin to its end.
@@ -502,10 +502,10 @@ mod tests {
         board.words[word::RUNNING + 1].store(2, super::Ordering::Relaxed);
         line(&board, b"one");
         line(&board, b"two\n");
-        let story = deck.story();
+        let crash_context = deck.crash_context();
         assert_eq!((deck.beats().process, deck.stage()), (7, Stage::Holds));
-        assert_eq!((story.who, story.log), (Some(who), vec!["one".to_owned(), "two".to_owned()]));
-        assert_eq!((story.doing[1].what.as_str(), story.doing[1].running), ("put", 2));
+        assert_eq!((crash_context.who, crash_context.log), (Some(who), vec!["one".to_owned(), "two".to_owned()]));
+        assert_eq!((crash_context.doing[1].what.as_str(), crash_context.doing[1].running), ("put", 2));
     }
 
     #[test]
@@ -514,7 +514,7 @@ mod tests {
         for number in 0..20_000 {
             line(&board, format!("line {number:06} of many").as_bytes());
         }
-        let log = deck.story().log;
+        let log = deck.crash_context().log;
         assert_eq!(log.last().unwrap(), "line 019999 of many");
         assert!(log.len() > 5000 && log.iter().all(|line| line.len() == 19), "{}", log.len());
     }
@@ -533,9 +533,9 @@ mod tests {
         };
         let said = said.bounded();
         board.slot(Slot::Panic, &said);
-        assert_eq!(deck.story().panic, Some(said.clone()));
+        assert_eq!(deck.crash_context().panic, Some(said.clone()));
         let sealed = codec::seal(VERSION, CONTEXT, &said);
         std::os::unix::fs::FileExt::write_all_at(&board.file, b"torn", Slot::Panic.place().1 + 100).unwrap();
-        assert_eq!((deck.story().panic, sealed.is_empty()), (None, false));
+        assert_eq!((deck.crash_context().panic, sealed.is_empty()), (None, false));
     }
 }

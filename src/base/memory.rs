@@ -78,7 +78,7 @@ fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -
 }
 
 /// Reads where nothing is, as a bug would: for drills, which see what becomes of it.
-pub fn touch_nothing() {
+pub fn segfault() {
     // Of the first page, which no process has.
     let nowhere = std::hint::black_box(8_usize) as *const u64;
     // SAFETY: none: this is the access that must fail. It touches memory of nobody, and ends the process.

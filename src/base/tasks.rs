@@ -105,7 +105,7 @@ fn all() -> &'static RwLock<BTreeMap<&'static str, Arc<TaskGroup>>> {
 
 /// Those of a name; the first that asks says of which kind they are.
 #[must_use]
-pub fn kindred(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
+pub fn group_named(name: &'static str, kind: Kind) -> Arc<TaskGroup> {
     if let Some(known) = all().read().unwrap_or_else(PoisonError::into_inner).get(name) {
         return Arc::clone(known);
     }
@@ -156,11 +156,11 @@ pub struct Counted(Arc<TaskGroup>);
 
 /// Counts one in.
 #[must_use]
-pub fn enter(kindred: Arc<TaskGroup>) -> Counted {
-    kindred.running.fetch_add(1, Ordering::Relaxed);
-    kindred.begun.fetch_add(1, Ordering::Relaxed);
-    kindred.note_begin();
-    Counted(kindred)
+pub fn enter(group: Arc<TaskGroup>) -> Counted {
+    group.running.fetch_add(1, Ordering::Relaxed);
+    group.begun.fetch_add(1, Ordering::Relaxed);
+    group.note_begin();
+    Counted(group)
 }
 
 impl Drop for Counted {
@@ -171,7 +171,7 @@ impl Drop for Counted {
 
 /// A turn of a task: what it does between two waits.
 pub struct Turn<'c> {
-    kindred: &'c TaskGroup,
+    group: &'c TaskGroup,
     begun: Instant,
     is_over: bool,
 }
@@ -180,7 +180,7 @@ impl Counted {
     /// It does something, until what is returned is dropped.
     #[must_use]
     pub fn turn(&self) -> Turn<'_> {
-        Turn { kindred: &self.0, begun: time::mono(), is_over: false }
+        Turn { group: &self.0, begun: time::mono(), is_over: false }
     }
 }
 
@@ -195,15 +195,15 @@ impl Drop for Turn<'_> {
     fn drop(&mut self) {
         // Many turns are shorter than a microsecond, and there are many of them.
         let ns = u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.kindred.busy_ns.fetch_add(ns, Ordering::Relaxed);
-        self.kindred.turns.fetch_add(1, Ordering::Relaxed);
+        self.group.busy_ns.fetch_add(ns, Ordering::Relaxed);
+        self.group.turns.fetch_add(1, Ordering::Relaxed);
         // Mostly it is not, and a load is cheaper than a change.
-        if ns > self.kindred.longest_ns.load(Ordering::Relaxed) {
-            self.kindred.longest_ns.fetch_max(ns, Ordering::Relaxed);
+        if ns > self.group.longest_ns.load(Ordering::Relaxed) {
+            self.group.longest_ns.fetch_max(ns, Ordering::Relaxed);
         }
         // Those that are kept or vital note their own failures, with what was said.
-        if !self.is_over && matches!(self.kindred.kind, Kind::Once | Kind::Blocking) {
-            self.kindred.failed("a panic; the log has what it said");
+        if !self.is_over && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
+            self.group.failed("a panic; the log has what it said");
         }
     }
 }
@@ -212,28 +212,28 @@ impl Drop for Turn<'_> {
 #[must_use]
 pub fn running() -> usize {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    all.values().map(|kindred| kindred.running.load(Ordering::Relaxed)).sum()
+    all.values().map(|group| group.running.load(Ordering::Relaxed)).sum()
 }
 
 /// What is known of all of them, in the order of their names.
 #[must_use]
 pub fn look() -> Vec<TaskStats> {
     let all = all().read().unwrap_or_else(PoisonError::into_inner);
-    let looked = |(name, kindred): (&&'static str, &Arc<TaskGroup>)| {
-        let last = kindred.last.lock().unwrap_or_else(PoisonError::into_inner);
+    let looked = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
+        let last = group.last.lock().unwrap_or_else(PoisonError::into_inner);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TaskStats {
             name,
-            kind: kindred.kind,
-            running: kindred.running.load(Ordering::Relaxed),
-            begun: read(&kindred.begun),
-            failed: read(&kindred.failed),
-            begun_again: read(&kindred.begun_again),
+            kind: group.kind,
+            running: group.running.load(Ordering::Relaxed),
+            begun: read(&group.begun),
+            failed: read(&group.failed),
+            begun_again: read(&group.begun_again),
             since_ms: last.begun_ms,
             failure: last.failure.clone(),
-            busy: Duration::from_nanos(read(&kindred.busy_ns)),
-            turns: read(&kindred.turns),
-            longest: Duration::from_nanos(read(&kindred.longest_ns)),
+            busy: Duration::from_nanos(read(&group.busy_ns)),
+            turns: read(&group.turns),
+            longest: Duration::from_nanos(read(&group.longest_ns)),
         }
     };
     all.iter().map(looked).collect()
@@ -257,7 +257,7 @@ pub fn window() -> Option<Sample> {
 
 /// A task that ends by itself, counted and measured under this name.
 pub fn once<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Metered<T> {
-    Metered::new(enter(kindred(name, Kind::Once)), task)
+    Metered::new(enter(group_named(name, Kind::Once)), task)
 }
 
 /// A task without which the node is none and that cannot be begun again. What is done after a panic is to end the process:
@@ -268,14 +268,14 @@ pub fn vital<T: 'static>(
     end: fn(&'static str, &str) -> T,
 ) -> Metered<T> {
     let caught = Caught::new(task);
-    Metered::new(enter(kindred(name, Kind::Vital)), async move {
-        caught.await.unwrap_or_else(|panic| end(name, &said(panic.as_ref())))
+    Metered::new(enter(group_named(name, Kind::Vital)), async move {
+        caught.await.unwrap_or_else(|panic| end(name, &panic_message(panic.as_ref())))
     })
 }
 
 /// What a panic said, where it said it in words.
 #[must_use]
-pub fn said(panic: &(dyn Any + Send)) -> String {
+pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "a panic without words".to_owned())
 }

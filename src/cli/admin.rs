@@ -156,8 +156,8 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
 }
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
-    let wish = json!({ "user": name, "ttl": ttl });
-    let made = client.tell(Method::POST, "/v1/sign-in-links", &wish).await?;
+    let request = json!({ "user": name, "ttl": ttl });
+    let made = client.tell(Method::POST, "/v1/sign-in-links", &request).await?;
     let text = |at: &str| made.get(at).and_then(Value::as_str);
     // A node of an earlier release says the path only.
     let (url, expires) = (text("url").or(text("path")).unwrap_or_default(), text("expires").unwrap_or_default());

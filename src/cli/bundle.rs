@@ -120,8 +120,8 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
 async fn chosen(client: &Client, choice: &Choice) -> Result<Value, Failure> {
     let Some(id) = &choice.id else {
         output::note("asking all machines ...");
-        let wish = json!({ "small": choice.small, "hide_names": choice.hide_names });
-        return client.tell(Method::POST, "/v1/debug/bundle", &wish).await;
+        let options = json!({ "small": choice.small, "hide_names": choice.hide_names });
+        return client.tell(Method::POST, "/v1/debug/bundle", &options).await;
     };
     let kept = client.ask(Method::GET, "/v1/debug/bundles").await?;
     let mut kept = kept.get("bundles").and_then(Value::as_array).into_iter().flatten();

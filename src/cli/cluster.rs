@@ -349,7 +349,7 @@ fn handoff(ring: &Value) -> String {
 ///
 /// # Errors
 /// Of the node or the way to it.
-pub async fn whereabouts(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
+pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
     let WhereArguments { bucket, key } = arguments;
     let path = format!("/v1/where/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()));
     let found = client.ask(Method::GET, &path).await?;

@@ -248,7 +248,7 @@ impl Live {
         }
         let id = *self.beat.borrow_and_update();
         let mut events = String::new();
-        if !self.node.is_welcome(&self.visit.caller, Need::Observe) {
+        if !self.node.is_still_allowed(&self.visit.caller, Need::Observe) {
             // The page asks again, and is told to sign in.
             self.ended = true;
             write_event(&mut events, id, "end", "signed out");

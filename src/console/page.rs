@@ -419,7 +419,7 @@ impl From<NodeError> for Refused {
 }
 
 impl IntoResponse for Refused {
-    /// Bare: [`dress`] draws the page, because it knows the node and the visitor.
+    /// Bare: [`wrap_response`] draws the page, because it knows the node and the visitor.
     fn into_response(self) -> Response {
         let mut response = self.0.status.into_response();
         response.extensions_mut().insert(self);
@@ -437,7 +437,7 @@ struct RefusedPage<'p> {
 }
 
 /// Around every handler of the console: the headers, and a page for each refusal.
-pub async fn dress(State(node): State<Node>, request: Request, next: Next) -> Response {
+pub async fn wrap_response(State(node): State<Node>, request: Request, next: Next) -> Response {
     let visit = Visit::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {

@@ -67,7 +67,7 @@ const ROUTES: &[Route<Rescue>] = &[
 pub fn face() -> RouteSet {
     RouteSet {
         rows: ROUTES,
-        dress: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), dress)),
+        layers: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), wrap_response)),
         refuse: refuse_at_the_gate,
     }
 }
@@ -129,7 +129,7 @@ struct RefusedPage<'p> {
 }
 
 /// Around every handler: the headers, and a page for each refusal.
-async fn dress(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
+async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
     let visit = Visit::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {

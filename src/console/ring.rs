@@ -282,7 +282,7 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
         return Ok(KeyLookup::default());
     }
     let found = match Key::new(bytes.to_vec()).map_err(NodeError::from) {
-        Ok(sought) => node.whereabouts(&bucket, &sought).await.map_err(Problem::from),
+        Ok(sought) => node.key_location(&bucket, &sought).await.map_err(Problem::from),
         Err(error) => Err(error.into()),
     };
     let wrong = found.as_ref().err().map(|problem| show::sentence(&problem.detail)).unwrap_or_default();

@@ -55,8 +55,8 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let is_ticked = |name: &str| !form.text(name).is_empty();
-    let wish = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
-    answer(&node, &visit, node.make_bundle(&visit.caller, wish).await.map(|_made| PATH)).await
+    let options = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
+    answer(&node, &visit, node.make_bundle(&visit.caller, options).await.map(|_made| PATH)).await
 }
 
 /// `POST /support/send`.

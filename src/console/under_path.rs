@@ -12,7 +12,7 @@ use http_body_util::BodyExt;
 const HEADER: &str = "x-forwarded-prefix";
 
 /// Passes a request on, and leads the addresses of its answer back to the proxy.
-pub async fn lead_back(request: Request, next: Next) -> Response {
+pub async fn add_prefix(request: Request, next: Next) -> Response {
     let prefix = request.headers().get(HEADER).and_then(prefix);
     let response = next.run(request).await;
     let Some(prefix) = prefix else { return response };

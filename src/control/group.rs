@@ -68,7 +68,7 @@ struct Inner {
     campaign: Mutex<ElectionTimer>,
     contact: Mutex<Contact>,
     /// Whether it keeps what it promised as a voter.
-    pledge: Mutex<VoteGuard>,
+    vote_guard: Mutex<VoteGuard>,
     /// Since when members are down, as far as this node is told.
     down: Mutex<BTreeMap<NodeId, Instant>>,
     places: Arc<Semaphore>,
@@ -175,7 +175,7 @@ impl Group {
         let by_journal = poison.clone();
         let on_poison = Box::new(move |error: &JournalError| by_journal.fire(error));
         let (log, report) = Log::open(dir, born, known.last, Arc::clone(&matched), on_poison)?;
-        let members = log.members().unwrap_or_else(|| known.seated.members.clone());
+        let members = log.members().unwrap_or_else(|| known.membership.members.clone());
         if members.voters != Members::sole(me.0).voters {
             log.resign();
         }
@@ -202,7 +202,7 @@ impl Group {
             view,
             campaign,
             contact: Mutex::default(),
-            pledge: Mutex::default(),
+            vote_guard: Mutex::default(),
             down: Mutex::default(),
             places: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),
             poison,
@@ -309,8 +309,8 @@ impl Inner {
 
     /// A sole voter is its own leader: whatever is durable is committed.
     async fn settle(&self) -> Result<(), JournalError> {
-        let seated = |state: &State| Members::from(state.membership_state.effective().membership());
-        let members = self.raft.with_raft_state(seated).await.map_err(ended)?;
+        let membership = |state: &State| Members::from(state.membership_state.effective().membership());
+        let members = self.raft.with_raft_state(membership).await.map_err(ended)?;
         if members.voters != Members::sole(self.me.0).voters {
             return Ok(());
         }

@@ -170,8 +170,8 @@ impl RaftNetwork<Types> for Peer {
         let ballot = Ballot::from(rpc.vote);
         let last = rpc.meta.last_log_id.map(Id::from);
         let (offset, done) = (rpc.offset, rpc.done);
-        let seated = (&rpc.meta.last_membership).into();
-        let ask = Request::Piece { ballot, last, seated, offset, bytes: Blob(rpc.data.into()), done };
+        let membership = (&rpc.meta.last_membership).into();
+        let ask = Request::Piece { ballot, last, membership, offset, bytes: Blob(rpc.data.into()), done };
         let asked = time::mono();
         match self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)? {
             Response::Piece(vote) => {

@@ -34,7 +34,7 @@ pub struct View {
 
 pub struct Machine {
     applied: Option<Id>,
-    seated: MembershipEntry,
+    membership: MembershipEntry,
     view: watch::Sender<View>,
     writer: Arc<Writer>,
     matched: Arc<Matched>,
@@ -47,10 +47,10 @@ impl Machine {
     #[must_use]
     pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
-        matched.seat(from.seated.members.clone());
+        matched.set_members(from.membership.members.clone());
         let view = View { next: from.last.map_or(0, |id| id.index + 1), state: Arc::new(from.state) };
         let (view, _) = watch::channel(view);
-        Self { applied: from.last, seated: from.seated, view, writer, matched, live: Arc::default() }
+        Self { applied: from.last, membership: from.membership, view, writer, matched, live: Arc::default() }
     }
 
     /// Hears of every state from now on.
@@ -79,8 +79,8 @@ impl Machine {
         match entry.payload {
             EntryPayload::Blank => None,
             EntryPayload::Membership(membership) => {
-                self.seated = MembershipEntry { id: self.applied, members: (&membership).into() };
-                self.matched.seat(self.seated.members.clone());
+                self.membership = MembershipEntry { id: self.applied, members: (&membership).into() };
+                self.matched.set_members(self.membership.members.clone());
                 None
             }
             EntryPayload::Normal(command) => {
@@ -107,8 +107,8 @@ fn log(entry: &audit::Entry) {
 ///
 /// # Errors
 /// Where it names members that no group can have.
-pub fn meta(last: Option<Id>, seated: &MembershipEntry) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
-    let last_membership = seated.stored().ok_or_else(|| unreadable("it names no group"))?;
+pub fn meta(last: Option<Id>, membership: &MembershipEntry) -> Result<SnapshotMeta<u64, EmptyNode>, Failed> {
+    let last_membership = membership.stored().ok_or_else(|| unreadable("it names no group"))?;
     let snapshot_id = last.map_or_else(|| "none".to_owned(), |id| format!("{}-{}-{}", id.term, id.node, id.index));
     Ok(SnapshotMeta { last_log_id: last.map(Into::into), last_membership, snapshot_id })
 }
@@ -124,14 +124,14 @@ fn unwritable(error: impl std::fmt::Display) -> Failed {
 fn current(writer: &Writer) -> Result<Option<Snapshot<Types>>, Failed> {
     let Some(bytes) = snapshot::read_bytes(writer.dir()).map_err(unreadable)? else { return Ok(None) };
     let known = snapshot::decode(&bytes).map_err(unreadable)?;
-    Ok(Some(Snapshot { meta: meta(known.last, &known.seated)?, snapshot: Box::new(Cursor::new(bytes)) }))
+    Ok(Some(Snapshot { meta: meta(known.last, &known.membership)?, snapshot: Box::new(Cursor::new(bytes)) }))
 }
 
 impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId<u64>>, StoredMembership<u64, EmptyNode>), Failed> {
-        let stored = self.seated.stored().ok_or_else(|| unreadable("it names no group"))?;
+        let stored = self.membership.stored().ok_or_else(|| unreadable("it names no group"))?;
         Ok((self.applied.map(Into::into), stored))
     }
 
@@ -149,7 +149,7 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
             last: self.applied,
-            seated: self.seated.clone(),
+            membership: self.membership.clone(),
             state: self.state(),
             writer: Arc::clone(&self.writer),
             matched: Arc::clone(&self.matched),
@@ -182,15 +182,16 @@ impl RaftStateMachine<Types> for Machine {
 impl Machine {
     async fn install(&mut self, meta: &SnapshotMeta<u64, EmptyNode>, bytes: Vec<u8>) -> Result<(), Failed> {
         let sent = snapshot::decode(&bytes).map_err(unwritable)?;
-        if sent.last != meta.last_log_id.map(Into::into) || sent.seated != MembershipEntry::from(&meta.last_membership)
+        if sent.last != meta.last_log_id.map(Into::into)
+            || sent.membership != MembershipEntry::from(&meta.last_membership)
         {
             return Err(unwritable("it is not what its leader said of it"));
         }
         write(&self.writer, sent.last, move || bytes).await.map_err(unwritable)?;
         self.applied = sent.last;
         self.matched.snapshot_is(sent.last.map(|id| id.index));
-        self.matched.seat(sent.seated.members.clone());
-        self.seated = sent.seated;
+        self.matched.set_members(sent.membership.members.clone());
+        self.membership = sent.membership;
         self.show(Arc::new(sent.state));
         Ok(())
     }
@@ -203,7 +204,7 @@ async fn write(writer: &Writer, last: Option<Id>, bytes: impl FnOnce() -> Vec<u8
 /// Writes the state of one moment.
 pub struct Builder {
     last: Option<Id>,
-    seated: MembershipEntry,
+    membership: MembershipEntry,
     state: Arc<State>,
     writer: Arc<Writer>,
     matched: Arc<Matched>,
@@ -212,8 +213,8 @@ pub struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     /// Best effort: without it the log only stays longer. The last one is then returned once more.
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, Failed> {
-        let (last, seated, state) = (self.last, self.seated.clone(), Arc::clone(&self.state));
-        let written = write(&self.writer, last, move || snapshot::encode(last, &seated, &state)).await;
+        let (last, membership, state) = (self.last, self.membership.clone(), Arc::clone(&self.state));
+        let written = write(&self.writer, last, move || snapshot::encode(last, &membership, &state)).await;
         match written {
             Ok(()) => self.matched.snapshot_is(self.last.map(|id| id.index)),
             Err(error) => tracing::warn!(%error, "the control snapshot could not be written"),

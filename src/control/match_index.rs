@@ -72,7 +72,7 @@ impl Matched {
     }
 
     /// Who is in the group by what is applied.
-    pub fn seat(&self, members: Members) {
+    pub fn set_members(&self, members: Members) {
         self.table().members = members;
     }
 

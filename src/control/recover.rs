@@ -103,7 +103,7 @@ pub struct Known {
 /// As [`examine`].
 pub fn known(dir: &Path) -> Result<Known, JournalError> {
     let mut found = look(dir)?;
-    let members = found.kept.members().unwrap_or(&found.snapshot.seated.members).clone();
+    let members = found.kept.members().unwrap_or(&found.snapshot.membership.members).clone();
     let committed = found.kept.committed.max(found.snapshot.last);
     Ok(Known { last: found.last(), committed, members, state: found.state() })
 }
@@ -298,8 +298,8 @@ fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
     let ballot = Record::Ballot(Ballot { term, node: me, committed: false }).seal();
     log.append([ballot.as_slice()])?;
     log.sync()?;
-    let seated = MembershipEntry { id: Some(last), members: Members::sole(me) };
-    snapshot::write(&fresh, &snapshot::encode(Some(last), &seated, &anew.state)).map_err(io())?;
+    let membership = MembershipEntry { id: Some(last), members: Members::sole(me) };
+    snapshot::write(&fresh, &snapshot::encode(Some(last), &membership, &anew.state)).map_err(io())?;
     log.close()?;
     std::fs::rename(anew.dir, anew.aside).map_err(io())?;
     std::fs::rename(&fresh, anew.dir).map_err(io())

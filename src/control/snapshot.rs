@@ -32,7 +32,7 @@ pub struct Snapshot {
     /// The last entry that is in it.
     pub last: Option<Id>,
     /// The last membership that is in it.
-    pub seated: MembershipEntry,
+    pub membership: MembershipEntry,
     pub state: State,
 }
 
@@ -40,14 +40,14 @@ pub struct Snapshot {
 #[derive(Serialize)]
 struct Written<'a> {
     last: Option<Id>,
-    seated: &'a MembershipEntry,
+    membership: &'a MembershipEntry,
     state: &'a State,
 }
 
 /// Its bytes.
 #[must_use]
-pub fn encode(last: Option<Id>, seated: &MembershipEntry, state: &State) -> Vec<u8> {
-    codec::seal(VERSION, CONTEXT, &Written { last, seated, state })
+pub fn encode(last: Option<Id>, membership: &MembershipEntry, state: &State) -> Vec<u8> {
+    codec::seal(VERSION, CONTEXT, &Written { last, membership, state })
 }
 
 /// Reverses [`encode`].

@@ -47,7 +47,7 @@ pub enum Request {
         /// The last entry in the snapshot.
         last: Option<Id>,
         /// The last membership in it.
-        seated: MembershipEntry,
+        membership: MembershipEntry,
         offset: u64,
         bytes: Blob,
         /// It is the last one.

@@ -28,7 +28,7 @@ pub struct Answer {
 
 /// Makes an answer ready to go out, with room for it in memory; 503 instead where there is none.
 pub async fn hand_over(
-    crowd: &ConnectionTable,
+    connections: &ConnectionTable,
     exchange: Exchange,
     version: Version,
     response: Response<Body>,
@@ -38,7 +38,7 @@ pub async fn hand_over(
     let mut response = response;
     let mut room = None;
     if bytes > SMALL_BYTES {
-        room = crowd.room_for(bytes).await;
+        room = connections.room_for(bytes).await;
         if room.is_none() {
             response = busy();
         }

@@ -56,7 +56,7 @@ pub struct ConnectionTable(Arc<Shared>);
 struct Shared {
     max: usize,
     places: Arc<Semaphore>,
-    seated: Mutex<OpenConnections>,
+    open: Mutex<OpenConnections>,
     answers: Arc<Semaphore>,
     answers_waiting: Semaphore,
 }
@@ -69,7 +69,7 @@ struct OpenConnections {
 
 /// A place of a connection, given back when dropped.
 pub struct ConnectionSlot {
-    crowd: ConnectionTable,
+    connections: ConnectionTable,
     origin: Origin,
     number: u64,
     pub guest: Arc<OpenConnection>,
@@ -78,11 +78,11 @@ pub struct ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut seated = self.crowd.seated();
-        if let Some(guests) = seated.by_origin.get_mut(&self.origin) {
+        let mut open = self.connections.open();
+        if let Some(guests) = open.by_origin.get_mut(&self.origin) {
             guests.remove(&self.number);
             if guests.is_empty() {
-                seated.by_origin.remove(&self.origin);
+                open.by_origin.remove(&self.origin);
             }
         }
     }
@@ -95,34 +95,34 @@ impl ConnectionTable {
         Self(Arc::new(Shared {
             max,
             places: Arc::new(Semaphore::new(max)),
-            seated: Mutex::default(),
+            open: Mutex::default(),
             answers: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
             answers_waiting: Semaphore::new(ANSWERS_WAITING_MAX),
         }))
     }
 
-    fn seated(&self) -> MutexGuard<'_, OpenConnections> {
-        self.0.seated.lock()
+    fn open(&self) -> MutexGuard<'_, OpenConnections> {
+        self.0.open.lock()
     }
 
     /// A place for a newcomer, made by sending away whoever rested longest where there is none. `None` where everyone
     /// from its address is busy, and there are as many as may be.
-    pub async fn seat(&self, address: IpAddr) -> Option<ConnectionSlot> {
+    pub async fn admit(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let origin = Origin::of(address);
         self.make_room_at(origin)?;
         let place = self.place().await?;
         let guest = Arc::new(OpenConnection::new(time::mono()));
-        let mut seated = self.seated();
-        let number = seated.next;
-        seated.next += 1;
-        seated.by_origin.entry(origin).or_default().insert(number, Arc::clone(&guest));
-        drop(seated);
-        Some(ConnectionSlot { crowd: self.clone(), origin, number, guest, _place: place })
+        let mut open = self.open();
+        let number = open.next;
+        open.next += 1;
+        open.by_origin.entry(origin).or_default().insert(number, Arc::clone(&guest));
+        drop(open);
+        Some(ConnectionSlot { connections: self.clone(), origin, number, guest, _place: place })
     }
 
     fn make_room_at(&self, origin: Origin) -> Option<()> {
-        let mut seated = self.seated();
-        let Some(guests) = seated.by_origin.get_mut(&origin) else { return Some(()) };
+        let mut open = self.open();
+        let Some(guests) = open.by_origin.get_mut(&origin) else { return Some(()) };
         if guests.len() < origin.max() {
             return Some(());
         }
@@ -147,13 +147,13 @@ impl ConnectionTable {
 
     fn make_room(&self) {
         let now = time::mono();
-        let mut seated = self.seated();
-        let all = seated.by_origin.iter().flat_map(|(origin, guests)| guests.iter().map(|one| (*origin, one)));
+        let mut open = self.open();
+        let all = open.by_origin.iter().flat_map(|(origin, guests)| guests.iter().map(|one| (*origin, one)));
         let mut idle: Vec<_> =
             all.filter_map(|(origin, (number, guest))| Some((guest.rests_since(now)?, origin, *number))).collect();
         idle.sort_unstable();
         for (_, origin, number) in idle.into_iter().take(LEAVE_AT_ONCE.min(self.0.max / 10 + 1)) {
-            if let Some(guest) = seated.by_origin.get_mut(&origin).and_then(|guests| guests.remove(&number)) {
+            if let Some(guest) = open.by_origin.get_mut(&origin).and_then(|guests| guests.remove(&number)) {
                 guest.send_away();
             }
         }
@@ -180,8 +180,8 @@ impl ConnectionTable {
 
     fn cut_the_slowest(&self) {
         let now = time::mono();
-        let seated = self.seated();
-        let guests = seated.by_origin.values().flat_map(BTreeMap::values);
+        let open = self.open();
+        let guests = open.by_origin.values().flat_map(BTreeMap::values);
         let mut slow: Vec<_> = guests.filter_map(|guest| Some((guest.stalls_since(now)?, guest))).collect();
         slow.sort_unstable_by_key(|(since, _)| *since);
         slow.into_iter().take(CUT_AT_ONCE).for_each(|(_, guest)| guest.send_away());
@@ -219,66 +219,66 @@ mod tests {
 
     #[tokio::test]
     async fn past_its_share_an_address_makes_room_among_its_own() {
-        let crowd = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
-        let other = crowd.seat(address("192.0.2.9")).await.unwrap();
-        let mut seats = Vec::new();
+        let connections = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
+        let other = connections.admit(address("192.0.2.9")).await.unwrap();
+        let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS_MAX {
-            seats.push(crowd.seat(address("192.0.2.1")).await.unwrap());
+            slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
         }
         // The first is busy, so it is the second that goes.
-        let _busy = seats[0].guest.begin();
-        let _newcomer = crowd.seat(address("192.0.2.1")).await.unwrap();
-        let gone = |at: usize| seats[at].guest.is_sent_away();
+        let _busy = slots[0].guest.begin();
+        let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
+        let gone = |at: usize| slots[at].guest.is_sent_away();
         assert_eq!((gone(0), gone(1), gone(2)), (false, true, false));
         assert!(!other.guest.is_sent_away());
     }
 
     #[tokio::test]
     async fn an_address_whose_connections_are_all_busy_gets_no_more() {
-        let crowd = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
-        let mut seats = Vec::new();
+        let connections = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
+        let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS_MAX {
-            let seat = crowd.seat(address("2001:db8::1")).await.unwrap();
-            seats.push((seat.guest.begin(), seat));
+            let slot = connections.admit(address("2001:db8::1")).await.unwrap();
+            slots.push((slot.guest.begin(), slot));
         }
-        assert!(crowd.seat(address("2001:db8::2")).await.is_none(), "of the same network");
-        assert!(crowd.seat(address("192.0.2.1")).await.is_some());
+        assert!(connections.admit(address("2001:db8::2")).await.is_none(), "of the same network");
+        assert!(connections.admit(address("192.0.2.1")).await.is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn in_a_full_house_the_idlest_makes_room_and_leaves_at_once() {
-        let crowd = ConnectionTable::new(20);
-        let mut seats = Vec::new();
+        let connections = ConnectionTable::new(20);
+        let mut slots = Vec::new();
         for _ in 0..20 {
-            seats.push(crowd.seat(address("127.0.0.1")).await.unwrap());
+            slots.push(connections.admit(address("127.0.0.1")).await.unwrap());
         }
-        let busy = seats[0].guest.begin();
-        let idlest = seats.remove(1);
+        let busy = slots[0].guest.begin();
+        let idlest = slots.remove(1);
         let leaving = async {
             idlest.guest.overstayed().await;
             drop(idlest);
         };
-        let (_left, newcomer) = tokio::join!(leaving, crowd.seat(address("127.0.0.1")));
+        let (_left, newcomer) = tokio::join!(leaving, connections.admit(address("127.0.0.1")));
         assert!(newcomer.is_some());
-        assert!(!seats[0].guest.is_sent_away());
-        drop((busy, newcomer, seats));
-        crowd.emptied().await;
+        assert!(!slots[0].guest.is_sent_away());
+        drop((busy, newcomer, slots));
+        connections.emptied().await;
     }
 
     #[tokio::test]
     async fn an_answer_without_room_cuts_the_reader_that_let_its_own_wait() {
-        let crowd = ConnectionTable::new(20);
-        let seat = crowd.seat(address("127.0.0.1")).await.unwrap();
-        let quick = crowd.seat(address("127.0.0.1")).await.unwrap();
-        let slow = seat.guest.begin();
+        let connections = ConnectionTable::new(20);
+        let slot = connections.admit(address("127.0.0.1")).await.unwrap();
+        let quick = connections.admit(address("127.0.0.1")).await.unwrap();
+        let slow = slot.guest.begin();
         let _asked = quick.guest.begin();
-        let all = crowd.room_for(ANSWER_BYTES_IN_FLIGHT_MAX).await.unwrap();
+        let all = connections.room_for(ANSWER_BYTES_IN_FLIGHT_MAX).await.unwrap();
         slow.hand_out(1);
         let cut = async {
-            seat.guest.overstayed().await;
+            slot.guest.overstayed().await;
             drop(all);
         };
-        let ((), room) = tokio::join!(cut, crowd.room_for(20_000));
+        let ((), room) = tokio::join!(cut, connections.room_for(20_000));
         assert!(room.is_some() && !quick.guest.is_sent_away());
     }
 }

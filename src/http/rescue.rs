@@ -26,7 +26,7 @@ pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
 pub struct RouteSet {
     pub rows: &'static [Route<Rescue>],
     /// Puts around its handlers what all of them have in common.
-    pub dress: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
+    pub layers: fn(&Rescue, Router<Rescue>) -> Router<Rescue>,
     /// What its refusals look like.
     pub refuse: Refuse,
 }
@@ -48,7 +48,7 @@ pub fn assemble(rescue: Rescue, faces: Vec<RouteSet>) -> Router {
     let gate = Gate { rescue: rescue.clone(), rows: rows.collect(), elsewhere };
     let router = faces
         .into_iter()
-        .fold(Router::new(), |router, face| router.merge((face.dress)(&rescue, route::router_of(face.rows))));
+        .fold(Router::new(), |router, face| router.merge((face.layers)(&rescue, route::router_of(face.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), enter)).with_state(rescue);
     router.merge(Router::new().fallback(not_served).with_state(gate))
 }

@@ -123,7 +123,7 @@ pub fn refuse_as_document(_node: &Node, problem: Problem, _request: &RefusedRequ
 pub struct RouteSet {
     pub rows: &'static [Route],
     /// Puts around its handlers what all of them have in common.
-    pub dress: fn(&Node, Router<Node>) -> Router<Node>,
+    pub layers: fn(&Node, Router<Node>) -> Router<Node>,
     /// What its refusals look like.
     pub refuse: Refuse,
     /// Under which path it also answers for what is not there; the longest that fits wins.
@@ -225,7 +225,7 @@ impl Faces {
 pub fn assemble(node: Node, faces: Vec<RouteSet>) -> Faces {
     let gate = Gate { node: node.clone(), table: Table::of(&faces) };
     let router =
-        faces.into_iter().fold(Router::new(), |router, face| router.merge((face.dress)(&node, router_of(face.rows))));
+        faces.into_iter().fold(Router::new(), |router, face| router.merge((face.layers)(&node, router_of(face.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
     let router = router.merge(Router::new().fallback(gate::not_here).with_state(gate.clone()));
     Faces { router, gate: Some(gate) }

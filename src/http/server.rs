@@ -161,11 +161,11 @@ impl Listeners {
         let server = Server {
             faces: Arc::new(faces.into()),
             node,
-            crowd: ConnectionTable::new(connections_max()),
+            connections: ConnectionTable::new(connections_max()),
             stop: stop.clone(),
         };
         // The owner gets in also when everyone else's places are taken.
-        let owner = Server { crowd: ConnectionTable::new(OWNER_CONNECTIONS_MAX), ..server.clone() };
+        let owner = Server { connections: ConnectionTable::new(OWNER_CONNECTIONS_MAX), ..server.clone() };
         let mut accepting = Vec::new();
         for (listener, tls) in self.tcp {
             let (server, listener) = (server.clone(), Arc::new(listener));
@@ -181,8 +181,8 @@ impl Listeners {
             let _ended = task.await;
         }
         let ended = async {
-            server.crowd.emptied().await;
-            owner.crowd.emptied().await;
+            server.connections.emptied().await;
+            owner.connections.emptied().await;
         };
         if tokio::time::timeout(SHUTDOWN_GRACE, ended).await.is_err() {
             tracing::warn!("some requests did not finish in time and were cut off");
@@ -213,7 +213,7 @@ struct Server {
     faces: Arc<Faces>,
     /// None where no store is open.
     node: Option<Node>,
-    crowd: ConnectionTable,
+    connections: ConnectionTable,
     stop: watch::Receiver<bool>,
 }
 
@@ -231,11 +231,11 @@ impl Server {
                     // Small answers must not wait for more.
                     let _unsupported = stream.set_nodelay(true);
                     let came = time::mono();
-                    let seat = tokio::select! {
-                        seat = self.crowd.seat(address.ip()) => seat,
+                    let slot = tokio::select! {
+                        slot = self.connections.admit(address.ip()) => slot,
                         () = asked_to_stop(&mut self.stop) => return,
                     };
-                    let Some(seat) = seat else {
+                    let Some(slot) = slot else {
                         self.note_rejection("connections_of_one_address", &over_the_limit(), address.ip());
                         continue;
                     };
@@ -248,8 +248,8 @@ impl Server {
                     }
                     let server = self.clone();
                     match tls.clone() {
-                        Some(tls) => worker::spawn("connection", server.converse_tls(stream, tls, address, seat)),
-                        None => worker::spawn("connection", server.converse(stream, Peer::Tcp(address), seat)),
+                        Some(tls) => worker::spawn("connection", server.converse_tls(stream, tls, address, slot)),
+                        None => worker::spawn("connection", server.converse(stream, Peer::Tcp(address), slot)),
                     };
                 }
                 Err(error) => pause(&error).await,
@@ -271,9 +271,9 @@ impl Server {
                     // The file's mode keeps others out; this says it again.
                     let me = rustix::process::geteuid().as_raw();
                     if stream.peer_cred().is_ok_and(|peer| peer.uid() == me || peer.uid() == 0)
-                        && let Some(seat) = self.crowd.seat(Ipv4Addr::LOCALHOST.into()).await
+                        && let Some(slot) = self.connections.admit(Ipv4Addr::LOCALHOST.into()).await
                     {
-                        worker::spawn("connection", self.clone().converse(stream, Peer::Local, seat));
+                        worker::spawn("connection", self.clone().converse(stream, Peer::Local, slot));
                     }
                 }
                 Err(error) => pause(&error).await,
@@ -288,37 +288,37 @@ impl Server {
     }
 
     /// The handshake is the connection's own affair: a slow one keeps a seat, and nobody waiting.
-    async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, seat: ConnectionSlot) {
+    async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, slot: ConnectionSlot) {
         let stream = tokio::select! {
-            stream = tls.handshake(stream, Arc::clone(&seat.guest), self.stop.clone()) => stream,
-            _how = seat.guest.overstayed() => return,
+            stream = tls.handshake(stream, Arc::clone(&slot.guest), self.stop.clone()) => stream,
+            _how = slot.guest.overstayed() => return,
         };
         match stream {
-            Ok(stream) => Box::pin(self.converse(stream, Peer::Tls(address), seat)).await,
+            Ok(stream) => Box::pin(self.converse(stream, Peer::Tls(address), slot)).await,
             Err(Some(why)) => self.note_rejection("tls_handshake", &why, address.ip()),
             Err(None) => {}
         }
     }
 
-    async fn converse<S>(self, stream: S, peer: Peer, seat: ConnectionSlot)
+    async fn converse<S>(self, stream: S, peer: Peer, slot: ConnectionSlot)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { faces, crowd, mut stop, .. } = self;
-        let guest = Arc::clone(&seat.guest);
-        let conversation = Conversation { faces, crowd, guest, peer, standstills: pulse::standstills() };
+        let Self { faces, connections, mut stop, .. } = self;
+        let guest = Arc::clone(&slot.guest);
+        let conversation = Conversation { faces, connections, guest, peer, standstills: pulse::standstills() };
         let mut stream = stream;
         let before = match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => before,
             quick::Ended::Over => {
-                let _gone = Lingering::new(stream, Arc::clone(&seat.guest), stop).shutdown().await;
+                let _gone = Lingering::new(stream, Arc::clone(&slot.guest), stop).shutdown().await;
                 return;
             }
             quick::Ended::Cut => return,
         };
         let service = service_fn(move |request: Request<Incoming>| conversation.answer(request.map(Body::new)));
         let builder = builder();
-        let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&seat.guest), stop.clone()).behind(before));
+        let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&slot.guest), stop.clone()).behind(before));
         let mut connection = pin!(builder.serve_connection(stream, service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -326,7 +326,7 @@ impl Server {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            how = seat.guest.overstayed() => {
+            how = slot.guest.overstayed() => {
                 if how == Overstayed::Resting {
                     connection.as_mut().graceful_shutdown();
                     let _said_goodbye = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
@@ -343,7 +343,7 @@ impl Server {
 /// What all requests of a connection have in common.
 pub(super) struct Conversation {
     faces: Arc<Faces>,
-    crowd: ConnectionTable,
+    connections: ConnectionTable,
     pub(super) guest: Arc<OpenConnection>,
     peer: Peer,
     /// As it was when the connection came.
@@ -360,7 +360,7 @@ impl Conversation {
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
         let (exchange, version, peer) = (self.guest.begin(), request.version(), self.peer);
         request.extensions_mut().insert(peer);
-        let (faces, crowd) = (Arc::clone(&self.faces), self.crowd.clone());
+        let (faces, connections) = (Arc::clone(&self.faces), self.connections.clone());
         async move {
             if outdated {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
@@ -372,7 +372,7 @@ impl Conversation {
             if peer.is_tls() && !peer.is_loopback() {
                 response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
             }
-            Ok(answer::hand_over(&crowd, exchange, version, response).await)
+            Ok(answer::hand_over(&connections, exchange, version, response).await)
         }
     }
 }

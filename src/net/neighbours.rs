@@ -12,7 +12,7 @@ const LIST: &str = "/proc/net/arp";
 /// Whether the kernel asked who has this address, and nobody said so. Only IPv4 addresses of networks that this machine is a
 /// part of are ever asked for.
 #[must_use]
-pub fn is_nobodys(address: IpAddr) -> bool {
+pub fn is_unassigned(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(_)) && is_unanswered(&read(), address.to_canonical())
 }
 

@@ -223,7 +223,7 @@ pub struct OpenNode {
     pub dir: DataDir,
     /// The way to others, for [`Node::keep_members`].
     pub way: Way,
-    /// What it says of itself, for [`Node::keep_said`].
+    /// What it says of itself, for [`Node::keep_announced`].
     pub said: Declaration,
 }
 
@@ -266,7 +266,8 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let way = way(&identity_dir, &identity, listener, life)?;
     let lanes = Arc::new(Lanes { peers: way.peers.clone(), post: Arc::clone(&way.post) });
     let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
-    let opened = Opened { start, data: 0, control: report.last, others_vote: hold_pledge(&group, &identity, &memory) };
+    let opened =
+        Opened { start, data: 0, control: report.last, others_vote: hold_vote_guard(&group, &identity, &memory) };
     refuse_to_be_deaf(&options, &way, &group.state())?;
     copies::refuse_to_be_outgrown(identity.node, &others, &group.state())?;
     way.post.group_is(group.clone());
@@ -292,7 +293,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let stand = DurabilityState::begin(memory, opened, &identity, &state).map_err(io("noting how this node stands"))?;
     let cluster = Cluster::new(marks, stand, index, state, first_job);
     let node = assemble(options, identity, authority, (store, cluster, clock, group), context_secret)?;
-    node.look_at_disk().map_err(io("looking at free space"))?;
+    node.check_disk().map_err(io("looking at free space"))?;
     node.joins_by(lanes);
     way.post.node_is(node.clone());
     Ok(OpenNode { node, dir, way, said })
@@ -386,7 +387,7 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
         }
         (None, None) => {
             check_unused(dir)?;
-            (identity::bear(identity_dir, &options.name)?, Vec::new())
+            (identity::create(identity_dir, &options.name)?, Vec::new())
         }
         (None, Some(token)) => {
             check_unused(dir)?;
@@ -426,7 +427,7 @@ fn confirm(identity_dir: &Path, identity: &Identity) -> Result<(), IdentityError
         return Ok(());
     }
     identity::confirm(identity_dir, identity)?;
-    join::forget_knock(identity_dir);
+    join::forget_join_request(identity_dir);
     let what = if identity.joined { "this node is one of a cluster now" } else { "a new cluster of one begins" };
     tracing::info!(cluster = %identity.cluster, "{what}");
     Ok(())
@@ -509,11 +510,11 @@ async fn open_group(
 
 /// As a voter among others it promises nothing before it knows that it keeps what it promised, which
 /// `node::cluster::durability` finds out. To be called before anybody hears it. Whether there are others.
-fn hold_pledge(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
+fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {
         let broken = memory.read(|known| known.pledge_broken);
-        group.set_pledge(if broken { VoteGuard::Broken } else { VoteGuard::Asking });
+        group.set_vote_guard(if broken { VoteGuard::Broken } else { VoteGuard::Asking });
     }
     others_vote
 }

@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Wishes come here from now on; the first caller hears them.
-    pub fn hear_reloads(&self) -> mpsc::Receiver<ReloadRequest> {
+    pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
         let _already_heard = self.0.reloads.set(sender);
         receiver
@@ -97,11 +97,11 @@ impl Node {
     /// # Errors
     /// [`NodeError::BadConfig`] where it is not good: then everything is as before.
     pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
-        let (wish, answer) = oneshot::channel();
+        let (request, answer) = oneshot::channel();
         let reloads = self.0.reloads.get().ok_or(NodeError::Stopping)?;
-        reloads.try_send(wish).map_err(|_full_or_gone| NodeError::Busy)?;
+        reloads.try_send(request).map_err(|_full_or_gone| NodeError::Busy)?;
         let done = answer.await.map_err(|_gone| NodeError::Stopping)?.map_err(NodeError::BadConfig)?;
-        self.tell_reload(caller, &done).await?;
+        self.audit_reload(caller, &done).await?;
         Ok(done)
     }
 
@@ -109,11 +109,11 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`]; the reload is done all the same.
-    pub async fn tell_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
+    pub async fn audit_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
         let mut changed = done.changed.clone();
         changed.extend(done.certificate_changed.then_some("the certificate shown"));
         let changed = if changed.is_empty() { "nothing".to_owned() } else { changed.join(", ") };
-        self.tell_of_a_reload(&caller.name, &changed);
+        self.record_reload(&caller.name, &changed);
         self.order_in_words(caller, format!("reads the configuration anew: changes {changed}"), Command::Note).await?;
         Ok(())
     }

@@ -73,12 +73,12 @@ pub fn keep<F>(name: &'static str, begin: impl Fn() -> F + Send + 'static) -> Jo
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let kindred = tasks::kindred(name, Kind::Kept);
-    let noted = Arc::clone(&kindred);
+    let group = tasks::group_named(name, Kind::Kept);
+    let noted = Arc::clone(&group);
     let kept = async move {
         let mut restarts = Restarts::default();
         while let Err(panic) = Caught::new(begin()).await {
-            let why = tasks::said(panic.as_ref());
+            let why = tasks::panic_message(panic.as_ref());
             noted.failed(&why);
             match restarts.failed(time::steady_ms().1) {
                 Verdict::Again(pause) => {
@@ -90,7 +90,7 @@ where
             }
         }
     };
-    start(name, Metered::new(tasks::enter(kindred), kept))
+    start(name, Metered::new(tasks::enter(group), kept))
 }
 
 /// Runs a task without which the node is none and that cannot be begun again: a panic in it ends the process.
@@ -120,7 +120,7 @@ async fn blocked<T: Send + 'static>(
     name: &'static str,
     work: Box<dyn FnOnce() -> Result<T, NodeError> + Send>,
 ) -> Result<T, NodeError> {
-    let counted = tasks::enter(tasks::kindred(name, Kind::Blocking));
+    let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
     let done = tokio::task::spawn_blocking(move || {
         let turn = counted.turn();
         let done = NAME.sync_scope(name, work);

@@ -98,7 +98,7 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
 ///
 /// # Errors
 /// [`IdentityError`]; the next attempt begins anew.
-pub fn bear(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
+pub fn create(dir: &Path, name: &str) -> Result<Identity, IdentityError> {
     let io = |path: &Path| {
         let path = path.to_owned();
         move |source| IdentityError::Io { path, source }

@@ -403,8 +403,8 @@ async fn what_is_not_in_the_table_is_not_served() {
     const ROWS: &[Route] = &[Route::new("GET", "/listed", Need::Nothing, "Listed", || get("in").post("in"))];
     let dir = tempfile::tempdir().unwrap();
     let opened = sign_in::open(dir.path()).await;
-    let dress = |_: &Node, router: axum::Router<Node>| router.route("/forgotten", get("in"));
-    let face = RouteSet { rows: ROWS, dress, refuse: route::refuse_as_document, under: "/" };
+    let layers = |_: &Node, router: axum::Router<Node>| router.route("/forgotten", get("in"));
+    let face = RouteSet { rows: ROWS, layers, refuse: route::refuse_as_document, under: "/" };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
     let keys = Keys::make(&opened.node).await;
     let admin = [keys.admin_token.clone()];

@@ -75,8 +75,8 @@ pub fn describe(method: &str, path: &str) -> Option<Described> {
         ]),
         ("GET", "/v1/tokens") => plain(vec![(200, "All tokens, oldest first", Content::Json("Tokens"))]),
         ("POST", "/v1/tokens") => {
-            let wish = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
-            let mut token = made("TokenWish", "TokenMade", wish);
+            let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
+            let mut token = made("TokenWish", "TokenMade", request);
             token.responses.retain(|(status, ..)| *status != 200);
             token
         }
@@ -269,7 +269,7 @@ fn batch() -> Described {
     Described { parameters: Vec::new(), body, responses }
 }
 
-pub(super) fn made(wish: &'static str, view: &'static str, example: Value) -> Described {
+pub(super) fn made(request: &'static str, view: &'static str, example: Value) -> Described {
     let responses = vec![
         (200, "Changed, or the same already", Content::Json(view)),
         (201, "Made", Content::Json(view)),
@@ -284,8 +284,8 @@ pub(super) fn made(wish: &'static str, view: &'static str, example: Value) -> De
         (507, "The disk is full; nothing was changed", Content::Problem),
     ];
     // A bucket's document may be absent: everything as it is by default.
-    let required = wish != "BucketWish";
-    let body = body(required, &[("application/json", schemas::reference(wish), example)]);
+    let required = request != "BucketWish";
+    let body = body(required, &[("application/json", schemas::reference(request), example)]);
     Described { parameters: Vec::new(), body, responses }
 }
 

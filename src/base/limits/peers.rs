@@ -117,7 +117,7 @@ pub const DOUBT_ASK: Duration = Duration::from_millis(500);
 /// longer than the longest wait between two calls to one that lives.
 pub const DOUBT_PATIENCE: Duration = Duration::from_secs(3);
 /// How often a node that is not certain of itself, or gets back what it lost, looks how far it is.
-pub const STANDING_TICK: Duration = Duration::from_millis(100);
+pub const DURABILITY_TICK: Duration = Duration::from_millis(100);
 /// How often what is remembered of the others' journals is noted on disk, where it changed: one small file, and a sync that
 /// no request waits for. What goes back by less than this, together with all who heard more, is not noticed.
 pub const MEMORY_EVERY: Duration = Duration::from_secs(1);

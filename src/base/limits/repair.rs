@@ -34,7 +34,7 @@ pub const PURGE_TICK: Duration = Duration::from_secs(1);
 /// How long a partition is left alone after its tombstones went, or did not: some member is away, or some owner is behind.
 pub const PURGE_AGAIN: Duration = Duration::from_secs(10);
 /// Tombstones of one partition that all members are asked about at a time: with the longest keys 512 KiB.
-pub const GRAVES_AT_ONCE: usize = 500;
+pub const TOMBSTONES_AT_ONCE: usize = 500;
 
 /// How long a wall clock has to stand after a jump forward, at least, before a value is removed by it: one that is wrong since
 /// Friday evening is noticed on Monday. At most twice as long. It costs the room of values that were written before the jump.

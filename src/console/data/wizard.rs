@@ -100,7 +100,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         return page::render_as(StatusCode::UNPROCESSABLE_ENTITY, &wizard);
     };
     let Definition { kind, n, r, w, ttl_ms, class } = outcome.definition;
-    let wish = BucketOptions {
+    let options = BucketOptions {
         kind: Some(kind),
         n: Some(n),
         r: Some(r),
@@ -108,7 +108,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         ttl_ms: Some(ttl_ms),
         class: Some(class),
     };
-    node.put_bucket(&visit.caller, &wizard.answers.name, wish).await?;
+    node.put_bucket(&visit.caller, &wizard.answers.name, options).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
 }
 

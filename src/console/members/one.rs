@@ -243,7 +243,7 @@ struct FormRequest {
     form: Form,
 }
 
-async fn wish(node: &Node, request: Request) -> Result<FormRequest, Problem> {
+async fn read_form(node: &Node, request: Request) -> Result<FormRequest, Problem> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     let member = find(node, &path::segment(uri.path(), 1)?)?;
     Ok(FormRequest { member, form: Form::read(node, &headers, body, form::SMALL_BYTES_MAX).await? })
@@ -278,7 +278,7 @@ fn check_name(member: &MemberView, form: &Form) -> Result<(), Problem> {
 
 /// `POST /members/{id}/drain`.
 pub async fn drain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = wish(&node, request).await?;
+    let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_drain(&node, &visit, &member, &form).await;
     answer(&node, &visit, member, ActionResult { what: "drain", changed })
 }
@@ -298,7 +298,7 @@ async fn try_drain(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
 
 /// `POST /members/{id}/undrain`.
 pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, .. } = wish(&node, request).await?;
+    let FormRequest { member, .. } = read_form(&node, request).await?;
     let changed = node.divert(&visit.caller, &member.id.to_string(), None).await;
     let changed = changed.map(|_part| "undrained").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "drain", changed })
@@ -306,7 +306,7 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
 
 /// `POST /members/{id}/leave`.
 pub async fn leave(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = wish(&node, request).await?;
+    let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_leave(&node, &visit, &member, &form).await;
     answer(&node, &visit, member, ActionResult { what: "leave", changed })
 }
@@ -319,7 +319,7 @@ async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
 
 /// `POST /members/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = wish(&node, request).await?;
+    let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_remove(&node, &visit, &member, &form).await;
     answer(&node, &visit, member, ActionResult { what: "remove", changed })
 }
@@ -333,7 +333,7 @@ async fn try_remove(node: &Node, visit: &Visit, member: &MemberView, form: &Form
 
 /// `POST /members/{id}/replace`: by a machine that is in already and owns nothing yet.
 pub async fn replace(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = wish(&node, request).await?;
+    let FormRequest { member, form } = read_form(&node, request).await?;
     let changed = try_replace(&node, &visit, &member, &form).await;
     answer(&node, &visit, member, ActionResult { what: "replace", changed })
 }
@@ -348,7 +348,7 @@ async fn try_replace(node: &Node, visit: &Visit, member: &MemberView, form: &For
 
 /// `POST /members/{id}/invite`: the line for a new machine in its place, shown once.
 pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    let FormRequest { member, form } = wish(&node, request).await?;
+    let FormRequest { member, form } = read_form(&node, request).await?;
     match members::try_invite(&node, &visit, &form, 1, Some(&member.id.to_string())).await {
         Ok(lines) => page::render(&One { invite: Some(lines), ..draw(&node, &visit, member) }),
         Err(problem) => answer(&node, &visit, member, ActionResult { what: "replace", changed: Err(problem) }),

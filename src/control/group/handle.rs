@@ -63,7 +63,7 @@ fn speaks_for_another(command: &Command, from: NodeId) -> bool {
 struct Piece {
     ballot: Ballot,
     last: Option<Id>,
-    seated: MembershipEntry,
+    membership: MembershipEntry,
     offset: u64,
     bytes: Blob,
     done: bool,
@@ -77,7 +77,7 @@ impl Inner {
             return Response::Over;
         }
         let is_own = |ballot: Ballot| ballot.node == from.0;
-        let may_take = |ballot: Ballot| self.pledge().may_take(ballot.term);
+        let may_take = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
         match ask {
             Request::Append { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
                 self.promised().map_or_else(not_yet, |higher| Response::Appended(Appended::Higher(higher)))
@@ -88,8 +88,8 @@ impl Inner {
             Request::Append { ballot, before, lines, committed } if is_own(ballot) => {
                 self.append(ballot, before, lines, committed).await
             }
-            Request::Piece { ballot, last, seated, offset, bytes, done } if is_own(ballot) => {
-                self.piece(Piece { ballot, last, seated, offset, bytes, done }).await
+            Request::Piece { ballot, last, membership, offset, bytes, done } if is_own(ballot) => {
+                self.piece(Piece { ballot, last, membership, offset, bytes, done }).await
             }
             Request::StillLeads(ballot) if is_own(ballot) => {
                 self.hears(ballot);
@@ -108,13 +108,13 @@ impl Inner {
             {
                 unable("this node does not know of that generation yet")
             }
-            Request::Vote { .. } if !self.pledge().may_vote() => {
+            Request::Vote { .. } if !self.vote_guard().may_vote() => {
                 unable("this node may have voted, and does not know for whom")
             }
             Request::Vote { ballot, last } if is_own(ballot) => self.vote(ballot, last).await,
             Request::Vote { .. } => unable("nobody stands for somebody else"),
             Request::HearLeader { last } => {
-                let would_vote = self.pledge().may_vote() && last >= self.last();
+                let would_vote = self.vote_guard().may_vote() && last >= self.last();
                 Response::HearNone(would_vote && !self.hears_leader())
             }
             Request::Propose(command) => match Command::from_bytes(&command.0) {
@@ -196,12 +196,12 @@ impl Inner {
     }
 
     async fn piece(&self, piece: Piece) -> Response {
-        let Piece { ballot, last, seated, offset, bytes, done } = piece;
+        let Piece { ballot, last, membership, offset, bytes, done } = piece;
         let end = offset.saturating_add(bytes.0.len() as u64);
         if end > CONTROL_STATE_BYTES_MAX as u64 {
             return unable("this snapshot is larger than a control state may be");
         }
-        let Some(meta) = meta(last, &seated) else { return unable("this snapshot names no group") };
+        let Some(meta) = meta(last, &membership) else { return unable("this snapshot names no group") };
         self.hears(ballot);
         let asked = InstallSnapshotRequest { vote: ballot.into(), meta, offset, data: bytes.0.to_vec(), done };
         match self.raft.install_snapshot(asked).await {
@@ -220,9 +220,9 @@ impl Inner {
     }
 }
 
-fn meta(last: Option<Id>, seated: &MembershipEntry) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
+fn meta(last: Option<Id>, membership: &MembershipEntry) -> Option<SnapshotMeta<u64, openraft::EmptyNode>> {
     // One without entries would replace nothing.
-    last.and_then(|last| machine::meta(Some(last), seated).ok())
+    last.and_then(|last| machine::meta(Some(last), membership).ok())
 }
 
 fn in_order(before: Option<Id>, lines: &[Line]) -> bool {

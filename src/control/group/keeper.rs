@@ -60,9 +60,9 @@ impl Due {
             tracing::info!(leader, term = group.metrics().current_term, "the control plane has another leader");
         }
         let members = group.members();
-        group.look_at_pledge();
+        group.update_vote_guard();
         let Some(ballot) = group.leads() else {
-            if group.pledge().may_vote() {
+            if group.vote_guard().may_vote() {
                 elect(group, &members);
             }
             if let Some(leader) = leader.filter(|_| is_due(&mut self.asked, CONTROL_CONTACT_EVERY)) {
@@ -114,7 +114,7 @@ fn stand(group: &Arc<Inner>) {
 async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
     let ask = Request::HearLeader { last: group.last() };
     let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE / 2).await;
-    if matches!(answer, Ok(Response::HearNone(true))) && group.pledge().may_vote() {
+    if matches!(answer, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
         let step = group.campaign().hears_none(NodeId(to), attempt, now_ms(), &voters, draw());
         if step == Some(Step::Elect) {

@@ -123,7 +123,7 @@ impl Cluster {
         for node in 2..=nodes {
             cluster.start(node, Birth::Join(birth(node))).await;
         }
-        cluster.seat(&(1..=nodes).collect::<Vec<_>>()).await;
+        cluster.set_members(&(1..=nodes).collect::<Vec<_>>()).await;
         cluster
     }
 
@@ -135,7 +135,7 @@ impl Cluster {
         self.start_with(node, birth, VoteGuard::Kept).await
     }
 
-    async fn start_with(&mut self, node: u64, birth: Birth, pledge: VoteGuard) -> Group {
+    async fn start_with(&mut self, node: u64, birth: Birth, vote_guard: VoteGuard) -> Group {
         if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
@@ -143,7 +143,7 @@ impl Cluster {
         let lane = Arc::new(Lane { me: node, net: Arc::clone(&self.net) });
         let on_poison = Box::new(move |error: &_| panic!("node {node}: {error}"));
         let (group, _) = Group::open(&self.dir(node), NodeId(node), birth, lane, on_poison).await.unwrap();
-        group.set_pledge(pledge);
+        group.set_vote_guard(vote_guard);
         self.net.nodes.lock().insert(node, group.clone());
         group
     }
@@ -185,7 +185,7 @@ impl Cluster {
     }
 
     /// Makes the leader arrange the group until nothing is left to do.
-    async fn seat(&self, nodes: &[u64]) {
+    async fn set_members(&self, nodes: &[u64]) {
         let members: BTreeMap<_, _> = nodes.iter().map(|node| (NodeId(*node), Candidate::default())).collect();
         let live: BTreeSet<_> = members.keys().copied().collect();
         let voters = if nodes.len() < 3 { 1 } else { 3 };
@@ -194,13 +194,13 @@ impl Cluster {
             for group in self.all() {
                 let _later = group.reconcile(&members, &live).await;
             }
-            let seated = |group: &Group| {
+            let membership = |group: &Group| {
                 let status = group.status().members;
                 let named = status.voters.iter().flatten().chain(&status.learners).count();
                 status.voters.len() == 1 && status.voters[0].len() == voters && named == nodes.len()
             };
             let running: Vec<_> = nodes.iter().filter_map(|node| self.net.node(*node)).collect();
-            if running.iter().all(seated) {
+            if running.iter().all(membership) {
                 return;
             }
             assert!(

@@ -28,13 +28,13 @@ impl Group {
 
     /// How it is with this node's promises.
     #[must_use]
-    pub fn pledge(&self) -> VoteGuard {
-        self.0.pledge()
+    pub fn vote_guard(&self) -> VoteGuard {
+        self.0.vote_guard()
     }
 
     /// From now on it is so.
-    pub fn set_pledge(&self, pledge: VoteGuard) {
-        self.0.set_pledge(pledge);
+    pub fn set_vote_guard(&self, vote_guard: VoteGuard) {
+        self.0.set_vote_guard(vote_guard);
     }
 
     /// One more than the highest term of all other voters, once every one of them has told it; none as long as one has not. Who
@@ -66,12 +66,12 @@ impl Group {
 }
 
 impl Inner {
-    pub(super) fn pledge(&self) -> VoteGuard {
-        *self.pledge.lock()
+    pub(super) fn vote_guard(&self) -> VoteGuard {
+        *self.vote_guard.lock()
     }
 
-    fn set_pledge(&self, next: VoteGuard) {
-        let before = std::mem::replace(&mut *self.pledge.lock(), next);
+    fn set_vote_guard(&self, next: VoteGuard) {
+        let before = std::mem::replace(&mut *self.vote_guard.lock(), next);
         if before != next {
             tracing::info!(?before, ?next, "what this node may promise as a voter has changed");
         }
@@ -79,17 +79,17 @@ impl Inner {
 
     /// Below this it takes nothing: it may have promised that.
     pub(super) fn promised(&self) -> Option<Ballot> {
-        match self.pledge() {
+        match self.vote_guard() {
             VoteGuard::CatchingUp { floor } => Some(Ballot { term: floor, node: self.me.0, committed: false }),
             VoteGuard::Asking | VoteGuard::Broken | VoteGuard::Kept => None,
         }
     }
 
     /// A voter that is caught up is one like any other.
-    pub(super) fn look_at_pledge(&self) {
-        let pledge = self.pledge();
-        if matches!(pledge, VoteGuard::CatchingUp { .. }) {
-            self.set_pledge(pledge.after(self.last().map(|id| id.term)));
+    pub(super) fn update_vote_guard(&self) {
+        let vote_guard = self.vote_guard();
+        if matches!(vote_guard, VoteGuard::CatchingUp { .. }) {
+            self.set_vote_guard(vote_guard.after(self.last().map(|id| id.term)));
         }
     }
 }

@@ -165,7 +165,7 @@ async fn dial_at(shared: &Shared, peer: &Peer, lane: Lane, text: &str) -> Result
                 within(introduce(shared, peer, lane, tcp, address)).await.unwrap_or(Err(DialError::Mute(address)))
             }
             Some(Err(source)) => Err(DialError::Connect { address, source }),
-            None => Err(late(neighbours::is_nobodys(address.ip()), routes::interface_to(address.ip()))),
+            None => Err(late(neighbours::is_unassigned(address.ip()), routes::interface_to(address.ip()))),
         };
         match connected {
             Ok((stream, life)) => return Ok((stream, life, address)),

@@ -103,7 +103,7 @@ pub async fn ask(
 ///
 /// # Errors
 /// [`AskError::Unreachable`].
-pub async fn who_is_at(address: &str, authority_sha256: [u8; 32], within: Duration) -> Result<NodeId, AskError> {
+pub async fn identify(address: &str, authority_sha256: [u8; 32], within: Duration) -> Result<NodeId, AskError> {
     let failed = |reason: &str| AskError::Unreachable { address: address.to_owned(), reason: reason.to_owned() };
     let asking = async {
         let shaken = connect(address, authority_sha256).await?;

@@ -207,7 +207,7 @@ impl Node {
 
     /// Whether a caller who came in earlier would still be let in now, for what goes on for long.
     #[must_use]
-    pub fn is_welcome(&self, caller: &Caller, need: Need) -> bool {
+    pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
         let state = self.state();
         let now_ms = time::wall_ms();
         match caller.via {

@@ -53,7 +53,7 @@ pub struct Declaration {
 
 impl Node {
     /// Tells the cluster what it does not know, again whenever it knows otherwise, until the node stops.
-    pub async fn keep_said(self, said: Declaration) {
+    pub async fn keep_announced(self, said: Declaration) {
         let (mut moved, mut said) = (self.moved(), said);
         self.note_said_at(&said);
         loop {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::base::id::NodeId;
-use crate::base::limits::{DOUBT_ASK, DOUBT_PATIENCE, MEMORY_EVERY, REPORT_AGAIN, STANDING_TICK};
+use crate::base::limits::{DOUBT_ASK, DOUBT_PATIENCE, DURABILITY_TICK, MEMORY_EVERY, REPORT_AGAIN};
 use crate::base::{rng, time};
 use crate::control::consensus::Consensus as _;
 use crate::node::cluster::view::{Lane, View, draw, now_ms};
@@ -135,7 +135,8 @@ impl Node {
         let (data, control) = (self.0.store.journal().durable_group(), self.0.consensus.durable_group());
         let (own_data, own_control) = stand.memory.read(|known| (known.data, known.control));
         let opened = *stand.opened.lock();
-        let certain_of_control = stand.doubts.lock().control.is_none() && self.0.consensus.pledge() == VoteGuard::Kept;
+        let certain_of_control =
+            stand.doubts.lock().control.is_none() && self.0.consensus.vote_guard() == VoteGuard::Kept;
         Some(DurablePositions {
             start: opened.start,
             data: stand.is_whole().then(|| reach(own_data, opened.data, data)),
@@ -173,7 +174,7 @@ impl Node {
         }
         if let Some(gap) = speaks(remembered.control, control, opened.control) {
             tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
-            self.0.consensus.set_pledge(VoteGuard::Asking);
+            self.0.consensus.set_vote_guard(VoteGuard::Asking);
             doubts.control = Some(missing(gap, from, reach(control, opened.control, opened.control)));
         }
         drop(doubts);
@@ -199,7 +200,7 @@ impl Node {
     }
 
     /// Finds out how this node stands, makes good what it lost, and notes what it remembers of the others, until it stops.
-    pub async fn keep_standing(self) {
+    pub async fn keep_durability(self) {
         let mut woken = self.0.cluster.stand.woken.subscribe();
         let mut noted = time::mono();
         let mut keeper = Keeper { node: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
@@ -212,7 +213,7 @@ impl Node {
                 noted = time::mono();
                 self.note_memory().await;
             }
-            let pause = if keeper.is_at_rest() { MEMORY_EVERY } else { STANDING_TICK };
+            let pause = if keeper.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 _sender_lives = woken.changed() => {}
@@ -266,14 +267,14 @@ impl Keeper {
         doubts.data.is_none()
             && doubts.control.is_none()
             && self.stand().is_whole()
-            && self.node.0.consensus.pledge() == VoteGuard::Kept
+            && self.node.0.consensus.vote_guard() == VoteGuard::Kept
     }
 
     async fn look(&mut self) -> Result<(), NodeError> {
         self.ask().await;
         self.judge_data().await?;
         self.judge_control().await?;
-        self.keep_pledge().await?;
+        self.advance_vote_guard().await?;
         self.make_good().await
     }
 
@@ -365,7 +366,7 @@ impl Keeper {
                     return Ok(());
                 }
                 doubts.control = None;
-                group.set_pledge(VoteGuard::Kept);
+                group.set_vote_guard(VoteGuard::Kept);
             }
             Some(Verdict::Misses(gap)) => {
                 let why = gap.in_words();
@@ -374,7 +375,7 @@ impl Keeper {
                     "the control journal is not what it was: no vote before the leader has caught it up"
                 );
                 self.node.change_memory(|known| known.pledge_broken = true).await?;
-                group.set_pledge(VoteGuard::Broken);
+                group.set_vote_guard(VoteGuard::Broken);
                 self.stand().doubts.lock().control = None;
             }
         }
@@ -382,18 +383,18 @@ impl Keeper {
     }
 
     /// A voter that forgot what it promised asks the others for their terms, and is one again once it is caught up.
-    async fn keep_pledge(&mut self) -> Result<(), NodeError> {
+    async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
         if !self.stand().memory.read(|known| known.pledge_broken) {
             return Ok(());
         }
         let group = &self.node.0.consensus;
-        match group.pledge() {
+        match group.vote_guard() {
             VoteGuard::Asking => {}
             VoteGuard::Broken => {
                 if is_due(&mut self.floor_asked, DOUBT_ASK)
                     && let Some(floor) = group.floor(DOUBT_ASK).await
                 {
-                    group.set_pledge(VoteGuard::CatchingUp { floor });
+                    group.set_vote_guard(VoteGuard::CatchingUp { floor });
                 }
             }
             VoteGuard::CatchingUp { .. } => {}

@@ -112,7 +112,7 @@ fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
 }
 
 /// It opens nothing more: whoever gets a copy of this directory is not taken for this node by it.
-pub fn forget_knock(dir: &Path) {
+pub fn forget_join_request(dir: &Path) {
     if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
         && error.kind() != std::io::ErrorKind::NotFound
     {
@@ -121,11 +121,11 @@ pub fn forget_knock(dir: &Path) {
 }
 
 /// The nodes that are where a token leads, each with its address. Whoever does not answer soon is left out.
-pub async fn who_is_there(token: &JoinToken) -> BTreeMap<NodeId, String> {
+pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
     let ask = |seed: &String| {
         let seed = seed.clone();
         async move {
-            let node = guest::who_is_at(&seed, token.authority, PEER_DIAL_TIMEOUT).await;
+            let node = guest::identify(&seed, token.authority, PEER_DIAL_TIMEOUT).await;
             node.ok().map(|node| (node, seed))
         }
     };

@@ -74,7 +74,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
-    pub async fn whereabouts(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
+    pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
         let view = self.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);

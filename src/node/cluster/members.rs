@@ -417,7 +417,10 @@ impl Keeper {
 
     /// What takes its time: who votes.
     fn do_chores(&mut self) {
-        if self.stopping || spare::the_seats() || self.chores.as_ref().is_some_and(|chores| !chores.is_finished()) {
+        if self.stopping
+            || spare::skips_voter_changes()
+            || self.chores.as_ref().is_some_and(|chores| !chores.is_finished())
+        {
             return;
         }
         let node = self.node.clone();

@@ -92,7 +92,7 @@ impl Node {
     }
 
     /// Compares what this node holds with what the other owners do, until the node stops.
-    pub async fn keep_equal(self) {
+    pub async fn keep_repaired(self) {
         let mut rounds = Rounds { under_way: Vec::new(), turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)) };
         loop {
             self.0.cluster.repair.next_round_ms.store(now_ms() + time::millis(ROOTS_EVERY), Ordering::Relaxed);

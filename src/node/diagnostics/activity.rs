@@ -94,8 +94,8 @@ impl Node {
         }
         let asker = &self;
         let of_one = |(node, partitions)| async move {
-            let wish = DiagnosisRequest::Activity { span_s: span.as_secs(), partitions };
-            (node, ask(asker, node, &wish).await)
+            let request = DiagnosisRequest::Activity { span_s: span.as_secs(), partitions };
+            (node, ask(asker, node, &request).await)
         };
         let mut activity = Activity { uncounted: all, ..Activity::default() };
         for (node, found) in future::join_all(asked.into_iter().map(of_one)).await {
@@ -132,8 +132,8 @@ impl Node {
     }
 }
 
-async fn ask(asker: &Node, node: NodeId, wish: &DiagnosisRequest) -> Option<ActivityFound> {
-    match asker.ask_one(node, wish).await {
+async fn ask(asker: &Node, node: NodeId, request: &DiagnosisRequest) -> Option<ActivityFound> {
+    match asker.ask_one(node, request).await {
         Ok(DiagnosisResponse::Activity(found)) => Some(*found),
         Ok(_) | Err(_) => None,
     }

@@ -148,7 +148,7 @@ impl Node {
                 all.add(said.node, &alarm);
             }
         }
-        all.add_heard(self.told());
+        all.add_gossiped(self.told());
         all.drop_refuted();
         self.note_alike_of_all(&mut all);
         all

@@ -20,11 +20,11 @@ pub struct NodeReply {
 
 impl Node {
     /// Asks all nodes of the cluster, this one too; in order of their numbers, within [`DIAGNOSIS_BUDGET`].
-    pub(in crate::node) async fn ask_all(&self, wish: &DiagnosisRequest) -> Vec<NodeReply> {
+    pub(in crate::node) async fn ask_all(&self, request: &DiagnosisRequest) -> Vec<NodeReply> {
         let state = self.state();
         let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-        let asked =
-            members.map(|(node, _)| async move { NodeReply { node: *node, found: self.ask_one(*node, wish).await } });
+        let asked = members
+            .map(|(node, _)| async move { NodeReply { node: *node, found: self.ask_one(*node, request).await } });
         future::join_all(asked).await
     }
 
@@ -35,13 +35,13 @@ impl Node {
     pub(in crate::node) async fn ask_one(
         &self,
         node: NodeId,
-        wish: &DiagnosisRequest,
+        request: &DiagnosisRequest,
     ) -> Result<DiagnosisResponse, &'static str> {
         if node == self.who().node {
-            return Ok(self.find(node, wish.clone()).await);
+            return Ok(self.find(node, request.clone()).await);
         }
         let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(DIAGNOSIS_BUDGET));
-        let ask = Request::Diagnosis(Box::new(wish.clone()));
+        let ask = Request::Diagnosis(Box::new(request.clone()));
         let stamp = self.stamp();
         let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, ask }.encode();
         let asking = self.ask(node, Lane::Bulk, body, DIAGNOSIS_BUDGET);
@@ -54,13 +54,13 @@ impl Node {
     }
 
     /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
-    pub(in crate::node) async fn find(&self, from: NodeId, wish: DiagnosisRequest) -> DiagnosisResponse {
-        match wish {
+    pub(in crate::node) async fn find(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
+        match request {
             DiagnosisRequest::Crashes => self.find_crashes().await,
             DiagnosisRequest::Crash { id } => self.find_crash(&id).await,
             DiagnosisRequest::KeepCrash(report) => self.keep_crash(from, &report.0).await,
-            DiagnosisRequest::Inside => self.tell_inside().await,
-            DiagnosisRequest::Lines(wish) => self.find_lines(*wish).await,
+            DiagnosisRequest::Inside => self.answer_inside().await,
+            DiagnosisRequest::Lines(request) => self.find_lines(*request).await,
             DiagnosisRequest::BookEnd { book } => self.box_end(from, book).await,
             DiagnosisRequest::KeepLines { book, lines } => self.keep_lines(from, book, lines).await,
             DiagnosisRequest::SetLevel { target, level, for_ms } => self.set_level_here(&target, level, for_ms),
@@ -68,9 +68,9 @@ impl Node {
             DiagnosisRequest::BookTail { of, book, lines_max } => self.book_tail(of, &book, lines_max).await,
             DiagnosisRequest::FindCrashes(search) => self.search_crashes(&search).await,
             DiagnosisRequest::Activity { span_s, partitions } => self.activity_to_tell(span_s, partitions),
-            DiagnosisRequest::Boxes => self.tell_boxes().await,
+            DiagnosisRequest::Boxes => self.answer_boxes().await,
             DiagnosisRequest::ReleasePiece { release, offset } => self.release_piece(release, offset).await,
-            DiagnosisRequest::Timeline { of, since_ms, until_ms } => self.changes_to_tell(of, since_ms, until_ms).await,
+            DiagnosisRequest::Timeline { of, since_ms, until_ms } => self.answer_timeline(of, since_ms, until_ms).await,
         }
     }
 }

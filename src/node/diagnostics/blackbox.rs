@@ -83,7 +83,7 @@ struct Tail {
 
 impl Node {
     /// Sends the tails of this node's books to those who keep them, until the node stops.
-    pub async fn keep_box(self) {
+    pub async fn keep_blackbox(self) {
         let Some(logs) = self.logs().cloned() else { return };
         let (mut written, mut moved, mut filled) = (logs.written(), self.moved(), self.0.boxes.filled.subscribe());
         let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
@@ -94,14 +94,14 @@ impl Node {
             let watchers = watchers(self.who().node, &self.state());
             far.retain(|(node, _), _| watchers.contains(node));
             let mut all_sent = true;
-            for watcher in watchers.iter().filter(|_| !spare::the_box()) {
+            for watcher in watchers.iter().filter(|_| !spare::skips_blackbox()) {
                 for book in BOOKS {
                     let progress = far.entry((*watcher, book)).or_default();
                     all_sent &= self.send_tail(*watcher, book, progress).await;
                 }
             }
             let rest = async {
-                if all_sent && !spare::the_box() {
+                if all_sent && !spare::skips_blackbox() {
                     tokio::select! {
                         _again = written.changed() => {}
                         _again = moved.changed() => {}

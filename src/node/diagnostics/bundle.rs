@@ -170,17 +170,17 @@ impl Node {
     ///
     /// # Errors
     /// Where a secret would be in it.
-    pub async fn make_bundle(&self, caller: &Caller, wish: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
+    pub async fn make_bundle(&self, caller: &Caller, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
         // One at a time: each takes memory.
         let _alone = self.0.bundles.making.lock().await;
-        let parts = self.bundle_parts(wish).await;
+        let parts = self.bundle_parts(options).await;
         let state = self.state();
-        let names = if wish.hide_names { Names::hidden(&state) } else { Names::Shown };
+        let names = if options.hide_names { Names::hidden(&state) } else { Names::Shown };
         let password = self.mail_options().ok().and_then(|mail| mail.password().ok().flatten());
         let secrets = Secrets::of(&self.0.data_dir, &state, password.as_deref());
         let me = self.who().name.clone();
         let vendor = self.0.support.key;
-        let packing = move || pack(parts, names, &secrets, wish, &me, vendor).map_err(NodeError::Unsuitable);
+        let packing = move || pack(parts, names, &secrets, options, &me, vendor).map_err(NodeError::Unsuitable);
         let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
         self.0.bundles.keep(&bundle);
         let what = format!("takes diagnostics bundle {}, {} KiB", bundle.view.id, bundle.view.bytes >> 10);
@@ -188,10 +188,10 @@ impl Node {
         Ok(bundle)
     }
 
-    async fn bundle_parts(&self, wish: BundleOptions) -> Vec<Part> {
+    async fn bundle_parts(&self, options: BundleOptions) -> Vec<Part> {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
-        let lines = if wish.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
-        let crashes = if wish.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
+        let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
+        let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
         let parts: [(&'static str, &'static str, Collector<'_>); 11] = [
             ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
             ("status", HERE, async { value(self.status()) }.boxed()),
@@ -283,12 +283,12 @@ fn point(sample: &Sample) -> Value {
 pub(super) fn pack_files(
     documents: Vec<(&'static str, Result<Value, String>)>,
     data: &Path,
-    wish: BundleOptions,
+    options: BundleOptions,
     me: &str,
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {
     let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
-    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), wish, me, vendor)
+    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), options, me, vendor)
 }
 
 /// Everything into one file.
@@ -296,7 +296,7 @@ fn pack(
     parts: Vec<Part>,
     mut names: Names,
     secrets: &Secrets,
-    wish: BundleOptions,
+    options: BundleOptions,
     me: &str,
     vendor: Option<[u8; 32]>,
 ) -> Result<Bundle, String> {
@@ -312,7 +312,7 @@ fn pack(
         }
     }
     let me = names.show(me);
-    let max = if wish.small { SMALL_BUNDLE_BYTES_MAX } else { BUNDLE_BYTES_MAX };
+    let max = if options.small { SMALL_BUNDLE_BYTES_MAX } else { BUNDLE_BYTES_MAX };
     loop {
         let files = manifest::files(&documents, &origins, &me, now_ms)?;
         if let Some((path, what)) = files.iter().find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?))) {

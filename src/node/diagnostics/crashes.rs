@@ -90,7 +90,7 @@ impl Node {
                 () = self.drained() => return,
                 Some(said) = panics.recv() => {
                     self.report_panic(&said, &mut repeats).await;
-                    flight::note_told(said.number);
+                    flight::note_panics_reported(said.number);
                 }
                 Ok(()) = moved.changed() => self.note_peers(&mut written).await,
                 _at = lists.tick() => self.note_peers(&mut written).await,
@@ -118,8 +118,8 @@ impl Node {
         let reason = format!("panic: {}", said.message);
         let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&said.backtrace));
         let Some(before) = repeats.admit(&cause, time::mono()) else { return };
-        let story = flight::own_story().unwrap_or_default();
-        let Some(mut report) = classify::report(self.who().node, Kind::Panic, reason, &story) else { return };
+        let crash_context = flight::own_crash_context().unwrap_or_default();
+        let Some(mut report) = classify::report(self.who().node, Kind::Panic, reason, &crash_context) else { return };
         classify::add_panic(&mut report, said);
         let me = std::process::id();
         report.name.clone_from(&self.who().name);
@@ -152,8 +152,8 @@ impl Node {
 
     /// Gives a report to two peers, or to all that there are.
     async fn deliver(&self, id: &CrashId) {
-        let heirs = self.heirs();
-        let wanted = CRASH_COPIES.min(heirs.len());
+        let blackbox_peers = self.blackbox_peers();
+        let wanted = CRASH_COPIES.min(blackbox_peers.len());
         let (crashes, read) = (self.crash_files(), id.clone());
         let report = worker::block("reading a crash report", move || {
             crashes.read(&read).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
@@ -163,12 +163,12 @@ impl Node {
             // One of nobody, as earlier releases made where the identity was gone: no other node takes it.
             Ok(Some(report)) if report.node != self.who().node => kept = wanted,
             Ok(Some(report)) => {
-                let wish = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
-                for heir in heirs {
+                let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
+                for peer in blackbox_peers {
                     if kept >= wanted {
                         break;
                     }
-                    kept += usize::from(self.ask_one(heir, &wish).await == Ok(DiagnosisResponse::Kept));
+                    kept += usize::from(self.ask_one(peer, &request).await == Ok(DiagnosisResponse::Kept));
                 }
             }
             // Gone or damaged: nobody can be given it any more.
@@ -193,7 +193,7 @@ impl Node {
         } else {
             (event::Kind::Failure, format!("had a failure and goes on: {reason}"))
         };
-        self.happened(vec![Event::of_node(kind, *node, format!("node {node} ({name}) {how}"))]);
+        self.record_events(vec![Event::of_node(kind, *node, format!("node {node} ({name}) {how}"))]);
     }
 
     /// Keeps a report of another node, which must be its own.
@@ -237,8 +237,8 @@ impl Node {
     /// Answers a courier, who may ask for one thing only.
     pub(in crate::node) async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let tell = match RequestFrame::decode(bytes) {
-            Ok(RequestFrame { ask: Request::Diagnosis(wish), .. }) => {
-                if let DiagnosisRequest::KeepCrash(report) = *wish {
+            Ok(RequestFrame { ask: Request::Diagnosis(request), .. }) => {
+                if let DiagnosisRequest::KeepCrash(report) = *request {
                     Response::Diagnosis(Box::new(self.keep_crash(from, &report.0).await))
                 } else {
                     Response::Refused(Why::NotOwner)

@@ -101,7 +101,7 @@ impl Node {
         log_members(&mut presence, &before);
         let mut repairs = Repairs::default();
         let mut orders = self.state().audit_chain(Chain::All).head().seq;
-        self.tell_of_the_start().await;
+        self.record_start().await;
         loop {
             tokio::select! {
                 () = self.drained() => {
@@ -110,7 +110,7 @@ impl Node {
                     let mut events: Vec<Event> =
                         repairs.end().map(|repaired| Event::repaired(node, repaired)).into_iter().collect();
                     events.push(Event::of_node(Kind::NodeStopped, node, stops));
-                    return self.happened(events);
+                    return self.record_events(events);
                 }
                 Ok(()) = moved.changed() => {}
                 Ok(()) = sights.changed() => {}
@@ -127,20 +127,20 @@ impl Node {
             let brought = self.0.cluster.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, time::steady_ms().0);
             events.extend(repaired.map(|repaired| Event::repaired(self.who().node, repaired)));
-            self.happened(events);
+            self.record_events(events);
             before = after;
         }
     }
 
     /// That this node began, and how its life before ended.
-    async fn tell_of_the_start(&self) {
+    async fn record_start(&self) {
         let (node, name) = (self.who().node, &self.who().name);
-        let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.ended_otherwise()).await.ok().flatten();
+        let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.last_unclean_exit()).await.ok().flatten();
         let ended = ended.map(|how| Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}")));
         let mut events: Vec<Event> = ended.into_iter().collect();
         let began = format!("node {node} ({name}) started");
         events.push(Event::of_node(Kind::NodeStarted, node, began));
-        self.happened(events);
+        self.record_events(events);
     }
 
     /// What operators ordered since the last look.
@@ -155,14 +155,14 @@ impl Node {
     }
 
     /// That this node read its configuration anew.
-    pub(in crate::node) fn tell_of_a_reload(&self, by: &str, changed: &str) {
+    pub(in crate::node) fn record_reload(&self, by: &str, changed: &str) {
         let (node, name) = (self.who().node, &self.who().name);
         let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
         let event = Event::of_node(Kind::ConfigReloaded, node, text);
-        self.happened(vec![Event { by: Some(by.to_owned()), ..event }]);
+        self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);
     }
 
-    pub(in crate::node) fn happened(&self, events: Vec<Event>) {
+    pub(in crate::node) fn record_events(&self, events: Vec<Event>) {
         if events.is_empty() {
             return;
         }

@@ -91,7 +91,7 @@ impl Node {
     ///
     /// # Errors
     /// Of the operating system.
-    pub fn look_at_disk(&self) -> std::io::Result<()> {
+    pub fn check_disk(&self) -> std::io::Result<()> {
         self.look_at_roots();
         let space = space::look(&self.0.data_dir)?;
         let disk_full = space.is_short(self.disk_reserve());
@@ -139,12 +139,12 @@ impl Node {
                 })
                 .await;
             }
-            if let Err(error) = node.look_at_disk() {
+            if let Err(error) = node.check_disk() {
                 tracing::error!(%error, "free space cannot be seen");
             }
-            node.look_at_files().await;
+            node.check_files().await;
             node.look_at_index();
-            node.tell_failures().await;
+            node.audit_failures().await;
         }
     }
 

@@ -205,7 +205,7 @@ impl Node {
     }
 
     /// How this node is inside, as it is told to others.
-    pub(super) async fn tell_inside(&self) -> DiagnosisResponse {
+    pub(super) async fn answer_inside(&self) -> DiagnosisResponse {
         let node = self.clone();
         let looked = worker::block("looking inside itself", move || Ok(node.look_inside())).await;
         let json = looked.ok().and_then(|inside| serde_json::to_vec(&inside).ok());

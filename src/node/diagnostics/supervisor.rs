@@ -69,7 +69,7 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
         };
         if let Some(code) = over {
             if let Some(report) = supervisor.refused.take() {
-                refused_start::tell_report(data, report).await;
+                refused_start::deliver_report(data, report).await;
             }
             supervisor.see_couriers_off().await;
             return Ok(code);

@@ -227,7 +227,7 @@ impl Node {
     }
 
     /// How this node's life before ended, in words, where it did not in order.
-    pub(in crate::node) async fn ended_otherwise(&self) -> Option<String> {
+    pub(in crate::node) async fn last_unclean_exit(&self) -> Option<String> {
         let dir = self.book_of_changes();
         let looked = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
@@ -267,7 +267,7 @@ impl Node {
     }
 
     /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
-    pub(in crate::node) async fn changes_to_tell(
+    pub(in crate::node) async fn answer_timeline(
         &self,
         of: Option<NodeId>,
         since_ms: u64,
@@ -294,7 +294,7 @@ impl Node {
 
     /// What this node saw change since then, oldest first.
     pub(in crate::node) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
-        let told = self.changes_to_tell(None, since_ms, Filter::default().until_ms).await;
+        let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
         let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
         let mut entries = read_told(self.who().node, &told);
         entries.sort_by_key(|entry| entry.stamp);
@@ -321,9 +321,9 @@ impl Node {
     async fn gather(&self, since_ms: u64, until_ms: u64) -> Gathered {
         let since_ms = since_ms.saturating_sub(TIMELINE_CAUSE_MS);
         let until_ms = until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
-        let wish = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
+        let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
         let (mut entries, mut unanswered) = (Vec::new(), BTreeMap::new());
-        for said in self.ask_all(&wish(None)).await {
+        for said in self.ask_all(&request(None)).await {
             match said.found {
                 Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
                 Ok(_) => {
@@ -336,7 +336,7 @@ impl Node {
         }
         // What is kept of those who are gone, by whom ever.
         for node in unanswered.keys() {
-            for said in self.ask_all(&wish(Some(*node))).await {
+            for said in self.ask_all(&request(Some(*node))).await {
                 if let Ok(DiagnosisResponse::Timeline(told)) = said.found {
                     entries.extend(read_told(*node, &told));
                 }

@@ -49,12 +49,12 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn put_bucket(&self, caller: &Caller, name: &str, wish: BucketOptions) -> Result<bool, NodeError> {
+    pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.
         self.0.consensus.catch_up().await?;
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
-        let definition = known.unwrap_or_default().with(&wish);
+        let definition = known.unwrap_or_default().with(&options);
         let command = Command::PutBucket { name: name.to_owned(), definition };
         let applied = self.order(caller, command).await?;
         if applied == Applied::Made {
@@ -79,17 +79,17 @@ impl Node {
 impl Definition {
     /// This definition with a wish fulfilled. A smaller `n` takes `r` and `w` down to a majority with it where the wish
     /// does not name them.
-    fn with(mut self, wish: &BucketOptions) -> Self {
-        if let Some(n) = wish.n {
+    fn with(mut self, options: &BucketOptions) -> Self {
+        if let Some(n) = options.n {
             let majority = n / 2 + 1;
             self = Self { n, r: majority, w: majority, ..self };
         }
         Self {
-            kind: wish.kind.unwrap_or(self.kind),
-            r: wish.r.unwrap_or(self.r),
-            w: wish.w.unwrap_or(self.w),
-            ttl_ms: wish.ttl_ms.unwrap_or(self.ttl_ms),
-            class: wish.class.unwrap_or(self.class),
+            kind: options.kind.unwrap_or(self.kind),
+            r: options.r.unwrap_or(self.r),
+            w: options.w.unwrap_or(self.w),
+            ttl_ms: options.ttl_ms.unwrap_or(self.ttl_ms),
+            class: options.class.unwrap_or(self.class),
             n: self.n,
         }
     }

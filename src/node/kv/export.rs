@@ -60,9 +60,9 @@ impl Node {
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let text = match form {
             Form::Ndjson => Text::Lines { definition: Some(bucket.definition.clone()).filter(|it| !it.is_usual()) },
-            Form::Csv(dress) => {
+            Form::Csv(style) => {
                 let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
-                Text::Table { columns: found, dress }
+                Text::Table { columns: found, style }
             }
         };
         let job = Job { text, walk: self.walk_all(&bucket, prefix, place), has_begun: false };
@@ -171,7 +171,7 @@ enum Text {
     },
     Table {
         columns: Columns,
-        dress: CsvStyle,
+        style: CsvStyle,
     },
 }
 
@@ -186,10 +186,10 @@ enum Wants {
 impl Job {
     /// Goes on with a piece as far as the entries at hand reach.
     fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
-        if let Text::Table { columns, dress } = &self.text
+        if let Text::Table { columns, style } = &self.text
             && !std::mem::replace(&mut self.has_begun, true)
         {
-            dress.header(columns, piece)?;
+            style.header(columns, piece)?;
         }
         while piece.len() < PIECE_BYTES {
             match self.walk.ready() {
@@ -212,8 +212,8 @@ impl Job {
                 exported::write(key, &live, now_ms, definition.as_ref(), to)
                     .map_err(|source| NodeError::Io { doing: "writing an export", source })
             }
-            Text::Table { columns, dress } => match only_value(key, object, now_ms)? {
-                Some(body) => dress.row(columns, key, body, to),
+            Text::Table { columns, style } => match only_value(key, object, now_ms)? {
+                Some(body) => style.row(columns, key, body, to),
                 None => Ok(()),
             },
         }

@@ -136,7 +136,7 @@ impl Node {
         survey.check(&options.shape)?;
         let made = match self.view_with(name).await {
             Ok(_) => false,
-            Err(_missing) => self.put_bucket(caller, name, survey.wish()).await?,
+            Err(_missing) => self.put_bucket(caller, name, survey.options()).await?,
         };
         let bucket = self.view_with(name).await?.named(name)?.clone();
         // Before the first row: nothing is imported that the audit does not know of.
@@ -312,7 +312,7 @@ impl Survey {
     }
 
     /// How the bucket is made where it is missing.
-    fn wish(&self) -> BucketOptions {
+    fn options(&self) -> BucketOptions {
         let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
             None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },

@@ -23,7 +23,7 @@ pub(super) async fn others_there(
         // It is refused later on.
         return Ok(BTreeSet::new());
     }
-    let there = join::who_is_there(token).await;
+    let there = join::identify_nodes(token).await;
     match there.iter().find(|(node, _)| **node == known.node) {
         Some((node, at)) => Err(NodeOpenError::Double { node: *node, at: at.clone() }),
         None => Ok(there.into_keys().collect()),

@@ -203,8 +203,10 @@ impl Node {
         let path = self.incoming().await?.join("upload");
         let mut offset = 0;
         while offset < wanted.bytes {
-            let wish = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
-            let Ok(DiagnosisResponse::ReleasePiece(piece)) = self.ask_one(from, &wish).await else { return Ok(false) };
+            let request = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
+            let Ok(DiagnosisResponse::ReleasePiece(piece)) = self.ask_one(from, &request).await else {
+                return Ok(false);
+            };
             if piece.0.is_empty() {
                 return Ok(false);
             }

@@ -360,15 +360,16 @@ mod tests {
 
     #[test]
     fn a_voter_that_forgot_takes_entries_above_all_terms_first_and_votes_when_it_has_one_of_them() {
-        for (pledge, term) in [(VoteGuard::Asking, 9), (VoteGuard::Broken, 9), (VoteGuard::CatchingUp { floor: 5 }, 4)]
+        for (vote_guard, term) in
+            [(VoteGuard::Asking, 9), (VoteGuard::Broken, 9), (VoteGuard::CatchingUp { floor: 5 }, 4)]
         {
-            assert!(!pledge.may_vote() && !pledge.may_take(term));
+            assert!(!vote_guard.may_vote() && !vote_guard.may_take(term));
         }
-        let pledge = VoteGuard::CatchingUp { floor: 5 };
-        assert!(pledge.may_take(5) && !pledge.may_vote());
+        let vote_guard = VoteGuard::CatchingUp { floor: 5 };
+        assert!(vote_guard.may_take(5) && !vote_guard.may_vote());
         assert_eq!(
-            (pledge.after(None), pledge.after(Some(4)), pledge.after(Some(5))),
-            (pledge, pledge, VoteGuard::Kept)
+            (vote_guard.after(None), vote_guard.after(Some(4)), vote_guard.after(Some(5))),
+            (vote_guard, vote_guard, VoteGuard::Kept)
         );
         assert_eq!(
             (VoteGuard::Asking.after(Some(9)), VoteGuard::Broken.after(Some(9))),

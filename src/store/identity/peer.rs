@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn a_node_proves_its_number_and_issues_for_others() {
         let dir = tempfile::tempdir().unwrap();
-        let who = identity::bear(dir.path(), "n1").unwrap();
+        let who = identity::create(dir.path(), "n1").unwrap();
         let files = read(dir.path(), &who).unwrap();
         assert_eq!(named(&files.certificate), Some((who.cluster, NodeId(1))));
         assert_eq!(read(dir.path(), &who).unwrap().certificate, files.certificate, "issued once");
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_certificate_of_before_is_issued_again_for_the_same_key() {
         let dir = tempfile::tempdir().unwrap();
-        let who = identity::bear(dir.path(), "n1").unwrap();
+        let who = identity::create(dir.path(), "n1").unwrap();
         let files = read(dir.path(), &who).unwrap();
         let key = rcgen::KeyPair::from_pem(files.key.reveal()).unwrap();
         let old = rcgen::CertificateParams::new(vec![format!("n1.{}.ringfort", who.cluster)]).unwrap();

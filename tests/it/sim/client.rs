@@ -30,7 +30,7 @@ pub struct Doing {
     /// The key's number.
     pub place: usize,
     /// What.
-    pub wish: Intent,
+    pub intent: Intent,
     /// Its id, the same in every try.
     pub op: OpId,
     /// What it says it has seen.
@@ -65,10 +65,10 @@ impl Client {
     }
 
     /// The next wish.
-    pub fn wish(&mut self, rng: &mut Rng, op: OpId, keys: Range<usize>, tombstones: bool) -> Doing {
+    pub fn intent(&mut self, rng: &mut Rng, op: OpId, keys: Range<usize>, tombstones: bool) -> Doing {
         let place = keys.start + rng.below(keys.len() as u64) as usize;
         let seen = self.seen[place].clone();
-        let (wish, basis) = match rng.below(20) {
+        let (intent, basis) = match rng.below(20) {
             0..9 => (Intent::Read, None),
             9..12 => (Intent::Put, seen),
             12..15 if !tombstones => (Intent::Put, seen),
@@ -79,6 +79,6 @@ impl Client {
         };
         // A name is promised to be remembered for longer than tombstones are kept here.
         let keyed = rng.chance(300_000) && !tombstones;
-        Doing { place, wish, op, basis, began: None, tries: 0, keyed, perhaps_done: false }
+        Doing { place, intent, op, basis, began: None, tries: 0, keyed, perhaps_done: false }
     }
 }

@@ -90,12 +90,12 @@ fn state() -> State {
 
 #[test]
 fn a_snapshot_of_today_is_read_and_one_of_another_release_or_with_a_flipped_bit_is_refused() {
-    let seated = MembershipEntry { id: Some(ID), members: members() };
-    let bytes = snapshot::encode(Some(ID), &seated, &state());
+    let membership = MembershipEntry { id: Some(ID), members: members() };
+    let bytes = snapshot::encode(Some(ID), &membership, &state());
     let read = snapshot::decode(&bytes).unwrap();
-    assert_eq!((read.last, &read.seated, &read.state), (Some(ID), &seated, &state()));
+    assert_eq!((read.last, &read.membership, &read.state), (Some(ID), &membership, &state()));
     assert_eq!(read.state.access_audit.head().seq, 1);
-    let tomorrow = codec::seal(snapshot::VERSION + 1, b"control snapshot", &(Some(ID), seated, state()));
+    let tomorrow = codec::seal(snapshot::VERSION + 1, b"control snapshot", &(Some(ID), membership, state()));
     assert!(matches!(snapshot::decode(&tomorrow).err(), Some(DecodeError::Version { .. })));
     let mut flipped = bytes;
     flipped[20] ^= 1;
@@ -145,11 +145,11 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     ] {
         assert!(unable(&ask(append(lines)).await));
     }
-    let seated = MembershipEntry { id: Some(ID), members: Members::sole(2) };
+    let membership = MembershipEntry { id: Some(ID), members: Members::sole(2) };
     let piece = |last, offset| Request::Piece {
         ballot,
         last,
-        seated: seated.clone(),
+        membership: membership.clone(),
         offset,
         bytes: codec::Blob(vec![0; 10].into()),
         done: true,

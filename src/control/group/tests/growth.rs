@@ -22,7 +22,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
     cluster.node(1).propose(put("alone")).await.unwrap();
     cluster.restart(1).await;
     cluster.start(2, Birth::Join(birth(2))).await;
-    cluster.seat(&[1, 2]).await;
+    cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     eventually("its copy", || second.state().buckets.contains_key("alone").then_some(())).await;
     assert_eq!((second.status().role, second.voters()), (Role::Learner, vec![NodeId(1)]));
@@ -30,7 +30,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
     assert_eq!(second.propose(put("by-a-learner")).await, Ok(Applied::Made));
     assert!(second.state().buckets.contains_key("by-a-learner"), "shown where it was given");
     cluster.start(3, Birth::Join(birth(3))).await;
-    cluster.seat(&[1, 2, 3]).await;
+    cluster.set_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
         assert_eq!(group.propose(put(format!("by-{node}"))).await, Ok(Applied::Made));
@@ -108,7 +108,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     let first = cluster.node(1);
     eventually("a purge", || first.0.metrics().purged).await;
     cluster.start(2, Birth::Join(birth(2))).await;
-    cluster.seat(&[1, 2]).await;
+    cluster.set_members(&[1, 2]).await;
     let (second, state) = (cluster.node(2), cluster.node(1).state());
     eventually("its copy", || (second.state() == state).then_some(())).await;
     assert!(second.0.metrics().snapshot.is_some());
@@ -124,7 +124,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
 async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_counts_no_more() {
     let mut cluster = Cluster::of(3).await;
     cluster.start(4, Birth::Join(birth(4))).await;
-    cluster.seat(&[1, 2, 3, 4]).await;
+    cluster.set_members(&[1, 2, 3, 4]).await;
     let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.node(survivor).propose(put("kept")).await.unwrap();
     cluster.agree().await;
@@ -150,7 +150,7 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     let asked = group.status_of(NodeId(4), Duration::from_secs(5)).await;
     assert!(asked.is_err(), "what it says is of an old generation");
     // The learner is taken in again, and gives up what only it knew.
-    cluster.seat(&[survivor, 4]).await;
+    cluster.set_members(&[survivor, 4]).await;
     let state = cluster.agree().await;
     assert_eq!((names(&state), state.generation), (vec!["after", "kept"], 7));
     let asked = group.status_of(NodeId(4), Duration::from_secs(5)).await.unwrap();

@@ -71,10 +71,10 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         }
     };
     assert!(floor > term, "{floor} {term}");
-    group.set_pledge(VoteGuard::CatchingUp { floor });
+    group.set_vote_guard(VoteGuard::CatchingUp { floor });
     let higher = Response::Appended(Appended::Higher(Ballot { term: floor, node: victim, committed: false }));
     assert_eq!(ask(&group, from, append(floor - 1)).await, higher);
-    eventually("a voter that is caught up", || (group.pledge() == VoteGuard::Kept).then_some(())).await;
+    eventually("a voter that is caught up", || (group.vote_guard() == VoteGuard::Kept).then_some(())).await;
     assert!(group.0.last().is_some_and(|last| last.term >= floor));
     let state = cluster.agree().await;
     let found = names(&state);

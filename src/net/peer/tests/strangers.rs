@@ -425,8 +425,8 @@ async fn a_guest_asks_one_question() {
     let (one, two, authority, _) = visited().await;
     let place = one.place();
     assert_eq!(guest::ask(&place, authority.sha256(), b"n4", PATIENCE).await.unwrap(), b"welcome n4");
-    assert_eq!(guest::who_is_at(&place, authority.sha256(), PATIENCE).await.unwrap(), one.id);
-    assert!(guest::who_is_at(&place, Authority::new().sha256(), PATIENCE).await.is_err());
+    assert_eq!(guest::identify(&place, authority.sha256(), PATIENCE).await.unwrap(), one.id);
+    assert!(guest::identify(&place, Authority::new().sha256(), PATIENCE).await.is_err());
     // Another authority than the invite's: the question does not leave.
     let strange = guest::ask(&place, Authority::new().sha256(), b"n4", PATIENCE).await;
     assert!(matches!(strange, Err(AskError::Unreachable { .. })), "{strange:?}");

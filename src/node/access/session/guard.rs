@@ -152,12 +152,12 @@ impl Node {
             _unknown => "as nobody of this cluster".to_owned(),
         };
         self.0.doorman.guard().count((how, from));
-        self.tell_failures().await;
+        self.audit_failures().await;
     }
 
     /// Tells the audit of failures that wait for it. What it does not take, or where nobody waits for it to the end, is
     /// told again in a minute.
-    pub(in crate::node) async fn tell_failures(&self) {
+    pub(in crate::node) async fn audit_failures(&self) {
         let lines = self.0.doorman.guard().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);

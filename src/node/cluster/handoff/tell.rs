@@ -74,7 +74,7 @@ enum Left {
 
 /// With those that were not taken.
 async fn tell_keys(node: &Node, to: NodeId, places: Vec<IndexKey>) -> (Delivery, Vec<IndexKey>) {
-    let told = join_all(places.iter().map(|place| tell_key(node, to, place))).await;
+    let told = join_all(places.iter().map(|place| send_key(node, to, place))).await;
     let worst = told.iter().map(|(told, _)| *told).max().unwrap_or(Delivery::All);
     let left =
         places.into_iter().zip(told).filter(|(_, (told, _))| *told != Delivery::All).map(|(place, _)| place).collect();
@@ -82,7 +82,7 @@ async fn tell_keys(node: &Node, to: NodeId, places: Vec<IndexKey>) -> (Delivery,
 }
 
 /// Has a node merge what is durable here; with the bytes that were sent.
-pub(in crate::node) async fn tell_key(node: &Node, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
+pub(in crate::node) async fn send_key(node: &Node, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
     let view = node.view();
     let Some(known) = view.bucket(place.bucket()) else { return (Delivery::All, 0) };
     if !view.slot(place.partition()).is_owner(to, known.numbers) {

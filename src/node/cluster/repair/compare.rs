@@ -12,7 +12,7 @@ use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use crate::node::Node;
 use crate::node::cluster::handoff::pull::Slot;
-use crate::node::cluster::handoff::tell::{Delivery, tell_key};
+use crate::node::cluster::handoff::tell::{Delivery, send_key};
 use crate::node::cluster::repair::{count, note};
 use crate::node::cluster::view::{Lane, NotAnswered, View, now_ms};
 use crate::proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Pair};
@@ -178,7 +178,7 @@ impl Comparing {
         let differing: Vec<_> =
             places.iter().filter(|(place, theirs)| here(place) != *theirs).map(|(place, _)| place).collect();
         for some in differing.chunks(HINTS_AT_ONCE) {
-            for (told, bytes) in join_all(some.iter().map(|place| tell_key(node, self.other, place))).await {
+            for (told, bytes) in join_all(some.iter().map(|place| send_key(node, self.other, place))).await {
                 if told != Delivery::All {
                     return None;
                 }

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{GRAVES_AT_ONCE, HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK};
+use crate::base::limits::{HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK, TOMBSTONES_AT_ONCE};
 use crate::base::time;
 use crate::node::cluster::handoff::give::Walk;
 use crate::node::cluster::repair::count;
@@ -193,7 +193,7 @@ impl Node {
                     tombstones.push((place.clone(), object.fingerprint()));
                     highest = highest.max(object.top().map(|(stamp, _)| stamp));
                 }
-                if tombstones.len() < GRAVES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if tombstones.len() < TOMBSTONES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             Ok((tombstones, highest))
         })
@@ -224,7 +224,7 @@ impl Node {
         floor: u64,
         tombstones: Vec<(WireKey, u64)>,
     ) -> Response {
-        if !self.is_at_rest(view, partition) || tombstones.len() > GRAVES_AT_ONCE || floor == u64::MAX {
+        if !self.is_at_rest(view, partition) || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
         let (slot, me) = (view.slot(partition), self.who().node);
@@ -276,7 +276,7 @@ impl Node {
         };
         let tombstones: Option<Tombstones> = tombstones.iter().map(named).collect();
         match tombstones
-            .filter(|tombstones| tombstones.len() <= GRAVES_AT_ONCE && self.0.store.floor(partition) >= floor)
+            .filter(|tombstones| tombstones.len() <= TOMBSTONES_AT_ONCE && self.0.store.floor(partition) >= floor)
         {
             Some(tombstones) if self.remove_tombstones(&tombstones).await.is_ok() => Response::Removed,
             Some(_) | None => Response::Refused(Why::NotYet),

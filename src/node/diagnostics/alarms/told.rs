@@ -56,7 +56,7 @@ pub(super) fn last_words(codes: CodeSet) -> String {
 
 impl AllAlarms {
     /// What nodes said of themselves that do not answer now.
-    pub(super) fn add_heard(&mut self, told: Vec<Alarm>) {
+    pub(super) fn add_gossiped(&mut self, told: Vec<Alarm>) {
         for alarm in told {
             let Some(node) = alarm.said_by.filter(|node| self.unanswered.contains_key(node)) else { continue };
             let Ok(alarm) = serde_json::to_value(&alarm) else { continue };

@@ -70,7 +70,7 @@ impl Node {
                 () = self.closed() => return,
                 lag = late_in(FIGURES_EVERY) => lag,
             };
-            if spare::the_box() {
+            if spare::skips_blackbox() {
                 continue;
             }
             let now = self.counted();

@@ -54,7 +54,7 @@ pub struct BoxesView {
 
 impl Node {
     /// For another node: whose books are kept here.
-    pub(in crate::node::diagnostics) async fn tell_boxes(&self) -> DiagnosisResponse {
+    pub(in crate::node::diagnostics) async fn answer_boxes(&self) -> DiagnosisResponse {
         let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(&self.0.data_dir));
         let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
         let kept = looked.await.unwrap_or_default();

@@ -168,9 +168,9 @@ impl Node {
     /// Its last figures, as whoever keeps most of them has them.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
-        let wish = DiagnosisRequest::BookTail { of: Some(node), book: FIGURES_DIR.to_owned(), lines_max };
+        let request = DiagnosisRequest::BookTail { of: Some(node), book: FIGURES_DIR.to_owned(), lines_max };
         let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
-        for said in self.ask_all(&wish).await {
+        for said in self.ask_all(&request).await {
             if let Ok(DiagnosisResponse::BookTail(told)) = said.found {
                 looks.extend(read_looks(node, &told).into_iter().map(|look| (look.stamp, look)));
             }

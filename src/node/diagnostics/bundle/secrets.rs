@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn of_a_key_file_the_private_number_is_taken() {
         let dir = tempfile::tempdir().unwrap();
-        let known = crate::store::identity::bear(dir.path(), "n").unwrap();
+        let known = crate::store::identity::create(dir.path(), "n").unwrap();
         crate::store::identity::confirm(dir.path(), &known).unwrap();
         let key = std::fs::read(dir.path().join("node.key")).unwrap();
         assert_eq!(private(&key).map(|number| number.len()), Some(32));

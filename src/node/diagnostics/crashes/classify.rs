@@ -46,7 +46,7 @@ pub struct Findings<'a> {
     pub thread_limit: Option<u64>,
     /// Bytes of addresses that it might have.
     pub address_limit: Option<u64>,
-    pub story: &'a CrashContext,
+    pub crash_context: &'a CrashContext,
 }
 
 impl Findings<'_> {
@@ -121,7 +121,7 @@ impl Findings<'_> {
     /// The panic that the process did not get to report itself.
     #[must_use]
     pub fn last_words(&self) -> Option<&PanicRecord> {
-        self.story.panic.as_ref().filter(|said| said.number > self.story.told)
+        self.crash_context.panic.as_ref().filter(|said| said.number > self.crash_context.told)
     }
 
     fn exit_in_words(&self, code: Option<i32>) -> String {
@@ -137,7 +137,7 @@ impl Findings<'_> {
         }
         // Whatever else calls exit has not logged why.
         let is_ours = Exit::from_code(code).is_some();
-        let last = self.story.log.iter().rev().find(|line| is_ours && line.contains("ERROR"));
+        let last = self.crash_context.log.iter().rev().find(|line| is_ours && line.contains("ERROR"));
         let last = last.map(|line| format!("; its last error: {}", plain(line))).unwrap_or_default();
         format!("exit status {code}: {means}{last}")
     }
@@ -163,17 +163,17 @@ fn plain(line: &str) -> String {
 
 /// A report with what a deck tells; `None` without entropy for its name.
 #[must_use]
-pub fn report(node: NodeId, kind: Kind, reason: String, story: &CrashContext) -> Option<Report> {
+pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashContext) -> Option<Report> {
     let at_ms = time::wall_ms();
     let draw = u32::from_ne_bytes(rng::array().ok()?);
     let mut report = Report::new(CrashId::new(at_ms, node, draw), time::rfc3339(at_ms), at_ms, kind, reason);
     report.release = release::own().to_owned();
     report.build = env!("RINGFORT_COMMIT").to_owned();
-    report.log = story.log.iter().map(|line| plain(line)).collect();
-    report.events.clone_from(&story.events);
-    report.members.clone_from(&story.members);
-    report.doing.clone_from(&story.doing);
-    if let Some(who) = &story.who {
+    report.log = crash_context.log.iter().map(|line| plain(line)).collect();
+    report.events.clone_from(&crash_context.events);
+    report.members.clone_from(&crash_context.members);
+    report.doing.clone_from(&crash_context.doing);
+    if let Some(who) = &crash_context.who {
         report.name.clone_from(&who.name);
     }
     Some(report)
@@ -209,7 +209,7 @@ mod tests {
     use crate::proto::diagnostics::crash::Kind;
 
     /// Nothing is known but its story.
-    fn nothing(story: &CrashContext) -> Findings<'_> {
+    fn nothing(crash_context: &CrashContext) -> Findings<'_> {
         Findings {
             status: None,
             bitten: false,
@@ -220,30 +220,36 @@ mod tests {
             file_limit: None,
             thread_limit: None,
             address_limit: None,
-            story,
+            crash_context,
         }
     }
 
-    fn judge(raw: i32, bitten: bool, out_of_memory: Option<Option<u64>>, story: &CrashContext) -> (Kind, String) {
+    fn judge(
+        raw: i32,
+        bitten: bool,
+        out_of_memory: Option<Option<u64>>,
+        crash_context: &CrashContext,
+    ) -> (Kind, String) {
         let status = Some(ExitStatus::from_raw(raw));
-        Findings { status, bitten, out_of_memory, ..nothing(story) }.judge()
+        Findings { status, bitten, out_of_memory, ..nothing(crash_context) }.judge()
     }
 
     #[test]
     fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
-        let story = CrashContext::default();
-        let of =
-            |no_oom_kill| Findings { status: Some(ExitStatus::from_raw(9)), no_oom_kill, ..nothing(&story) }.judge().1;
+        let crash_context = CrashContext::default();
+        let of = |no_oom_kill| {
+            Findings { status: Some(ExitStatus::from_raw(9)), no_oom_kill, ..nothing(&crash_context) }.judge().1
+        };
         assert!(of(true).contains("a person or a program killed it"), "{}", of(true));
         assert!(of(false).contains("or by the kernel"), "{}", of(false));
     }
 
     #[test]
     fn whoever_was_refused_threads_is_told_so_and_by_which_limit() {
-        let story = CrashContext::default();
+        let crash_context = CrashContext::default();
         let of = |thread_limit| {
             let status = Some(ExitStatus::from_raw(70 << 8));
-            let found = Findings { status, thread_limit, ..nothing(&story) };
+            let found = Findings { status, thread_limit, ..nothing(&crash_context) };
             found.judge().1
         };
         assert!(
@@ -253,10 +259,10 @@ mod tests {
 
     #[test]
     fn whoever_aborts_under_a_limit_of_its_addresses_is_told_so() {
-        let story = CrashContext::default();
+        let crash_context = CrashContext::default();
         let of = |raw, address_limit| {
             let status = Some(ExitStatus::from_raw(raw));
-            Findings { status, address_limit, ..nothing(&story) }.judge().1
+            Findings { status, address_limit, ..nothing(&crash_context) }.judge().1
         };
         assert!(of(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="), "{}", of(6, Some(700 << 20)));
         assert!(!of(6, None).contains("limited") && !of(9, Some(1)).contains("limited"));
@@ -269,9 +275,9 @@ mod tests {
             "8 index: S (sleeping), in futex_wait_queue".to_owned(),
             "9 worker: D (disk sleep)".to_owned(),
         ];
-        let story = CrashContext::default();
+        let crash_context = CrashContext::default();
         let hangs = |threads: &[String]| {
-            let found = Findings { bitten: true, threads, ..nothing(&story) };
+            let found = Findings { bitten: true, threads, ..nothing(&crash_context) };
             found.judge()
         };
         let (kind, reason) = hangs(&threads);
@@ -308,18 +314,18 @@ mod tests {
             (exit(1), false, None, &quiet, Kind::Exit, "exit status 1: none of ours"),
             (exit(74), false, None, &loud, Kind::Exit, "its last error: ERROR the journal failed"),
         ];
-        for (raw, bitten, out_of_memory, story, kind, part) in cases {
-            let (judged, reason) = judge(raw, bitten, out_of_memory, story);
+        for (raw, bitten, out_of_memory, crash_context, kind, part) in cases {
+            let (judged, reason) = judge(raw, bitten, out_of_memory, crash_context);
             assert!(judged == kind && reason.contains(part), "{raw} {bitten}: {judged:?} {reason}");
         }
     }
 
     #[test]
     fn a_write_that_failed_under_a_limit_of_file_sizes_is_told_by_it() {
-        let story = CrashContext { log: vec!["ERROR an old one".to_owned()], ..CrashContext::default() };
+        let crash_context = CrashContext { log: vec!["ERROR an old one".to_owned()], ..CrashContext::default() };
         let judge = |code: i32, file_limit| {
             let status = ExitStatus::from_raw(code << 8);
-            Findings { status: Some(status), file_limit, ..nothing(&story) }.judge().1
+            Findings { status: Some(status), file_limit, ..nothing(&crash_context) }.judge().1
         };
         let told = judge(74, Some(16_384));
         assert!(told.contains("files larger than 16384 bytes") && !told.contains("an old one"), "{told}");

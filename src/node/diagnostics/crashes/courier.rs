@@ -85,7 +85,7 @@ impl Node {
     /// Who keeps what this node has to leave behind: the nodes after it in the committed layout, those of other zones first,
     /// then all others.
     #[must_use]
-    pub fn heirs(&self) -> Vec<NodeId> {
+    pub fn blackbox_peers(&self) -> Vec<NodeId> {
         let (state, me) = (self.state(), self.who().node);
         let zone = |node: NodeId| state.member(node).map(|member| member.zone.clone());
         let own = zone(me);
@@ -105,7 +105,7 @@ impl Node {
             let member = state.member(node)?;
             Some(PeerNoted { node, addresses: member.addresses.clone() })
         };
-        PeerList { peers: self.heirs().into_iter().filter_map(noted).take(PEERS_MAX).collect() }
+        PeerList { peers: self.blackbox_peers().into_iter().filter_map(noted).take(PEERS_MAX).collect() }
     }
 }
 
@@ -158,13 +158,13 @@ pub(in crate::node::diagnostics) async fn deliver(data: &Path, report: &Report) 
         certificate: files.certificate,
         key: files.key,
     };
-    let wish = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
+    let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
     let (mut kept, wanted) = (0, CRASH_COPIES.min(list.peers.len()));
     for peer in &list.peers {
         if kept >= wanted {
             break;
         }
-        match give(&proof, peer, &wish).await {
+        match give(&proof, peer, &request).await {
             Ok(()) => kept += 1,
             Err(reason) => tracing::debug!(node = %peer.node, reason, "a peer did not take a crash report"),
         }
@@ -176,10 +176,10 @@ pub(in crate::node::diagnostics) async fn deliver(data: &Path, report: &Report) 
     Ok(kept >= wanted)
 }
 
-async fn give(proof: &PeerIdentity, peer: &PeerNoted, wish: &DiagnosisRequest) -> Result<(), String> {
+async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest) -> Result<(), String> {
     let mut last = "it has no address".to_owned();
     for address in &peer.addresses {
-        match courier::ask(proof, peer.node, address, &question(wish.clone(), COURIER_TURN), COURIER_TURN).await {
+        match courier::ask(proof, peer.node, address, &question(request.clone(), COURIER_TURN), COURIER_TURN).await {
             Ok(answer) => match ResponseFrame::decode(&answer) {
                 Ok(ResponseFrame { tell: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
                     return Ok(());
@@ -192,10 +192,18 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, wish: &DiagnosisRequest) -
     Err(last)
 }
 
-fn question(wish: DiagnosisRequest, within: Duration) -> Vec<u8> {
+fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
     let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(within));
-    RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: 0, ask: Request::Diagnosis(Box::new(wish)) }
-        .encode()
+    RequestFrame {
+        epoch: 0,
+        view: 0,
+        steady_ms,
+        left_ms,
+        floor: 0,
+        stamp: 0,
+        ask: Request::Diagnosis(Box::new(request)),
+    }
+    .encode()
 }
 
 #[cfg(test)]

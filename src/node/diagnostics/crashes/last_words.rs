@@ -36,9 +36,9 @@ pub fn last_words(reason: &str) {
     let (Some(node), reason) = (SPEAKER.get(), cut(reason.to_owned(), LAST_WORDS_BYTES_MAX)) else { return };
     let (never, silent) = mpsc::sync_channel::<()>(1);
     let said = thread::Builder::new().name("last-words".to_owned()).spawn(move || {
-        let (word, heirs) = (Notice::LastWords { reason }, node.heirs());
-        let is_heard = !heirs.is_empty();
-        heirs.into_iter().for_each(|peer| node.say(peer, &word));
+        let (word, blackbox_peers) = (Notice::LastWords { reason }, node.blackbox_peers());
+        let is_heard = !blackbox_peers.is_empty();
+        blackbox_peers.into_iter().for_each(|peer| node.say(peer, &word));
         if is_heard {
             // What was said is written by the runtime meanwhile.
             thread::park();

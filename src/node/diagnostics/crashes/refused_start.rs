@@ -18,12 +18,12 @@ use crate::store::{data_dir, identity};
 /// runs, whatever somebody starts beside it. Returns after [`COURIER_BUDGET`] at the latest.
 pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
     if let Some(report) = report(data, exit, sentence) {
-        tell_report(data, report).await;
+        deliver_report(data, report).await;
     }
 }
 
 /// The same of a worker that ended before it had the directory, and is not started again.
-pub async fn tell_report(data: &Path, report: Report) {
+pub async fn deliver_report(data: &Path, report: Report) {
     if report.node.0 == 0 || !may_tell(data) {
         return;
     }
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(told("no"), None, "nobody knows who it is");
         std::fs::create_dir(data.join("identity")).unwrap();
         std::fs::create_dir(data.join("blackbox")).unwrap();
-        let who = identity::bear(&data.join("identity"), "n").unwrap();
+        let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
         assert_eq!(told("no"), None, "nobody is to be told");
         PeerList::of_one(NodeId(9), "127.0.0.1:1").write(data).unwrap();

@@ -75,12 +75,12 @@ impl Node {
 
     /// Those that are meant.
     pub async fn crashes_of(&self, query: &CrashQuery) -> CrashesView {
-        let wish = match &query.search {
+        let request = match &query.search {
             Search { text: None, regex: None } => DiagnosisRequest::Crashes,
             search => DiagnosisRequest::FindCrashes(search.clone()),
         };
         let (mut found, mut unheard) = (BTreeMap::<CrashId, CrashView>::new(), Vec::new());
-        for said in self.ask_all(&wish).await {
+        for said in self.ask_all(&request).await {
             let reports = match said.found {
                 Ok(DiagnosisResponse::Crashes(reports)) => reports,
                 Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {

@@ -120,7 +120,7 @@ fn fail(failure: Failure) {
         Failure::PanicFeed => PANIC_IN_FEED.store(true, Ordering::SeqCst),
         Failure::PanicTask => drop(worker::spawn("drilled task", async { panic!("a drill made this task panic") })),
         Failure::Abort => std::process::abort(),
-        Failure::Segv => memory::touch_nothing(),
+        Failure::Segv => memory::segfault(),
         Failure::Deadlock => block_all(),
         Failure::Exit1 | Failure::Loop => exit::drill(),
         Failure::Oom => take_all(),

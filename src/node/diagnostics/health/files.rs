@@ -6,7 +6,7 @@ use crate::proto::diagnostics::alarm::{Finding, Subject};
 use crate::store::roots::Taken;
 
 impl Node {
-    pub(super) async fn look_at_files(&self) {
+    pub(super) async fn check_files(&self) {
         let node = self.clone();
         let looked = worker::block("looking for its files", move || {
             let (store, journal) = (&node.0.store, node.0.data_dir.join("journal"));

@@ -165,16 +165,16 @@ impl Node {
     async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
         let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
         let (search, before) = (query.search.clone(), query.before);
-        let mut wish = LinesRequest { of: None, search, after, before, direction, lines_max };
-        let silent = match self.ask_one(node, &DiagnosisRequest::Lines(Box::new(wish.clone()))).await {
+        let mut request = LinesRequest { of: None, search, after, before, direction, lines_max };
+        let silent = match self.ask_one(node, &DiagnosisRequest::Lines(Box::new(request.clone()))).await {
             Ok(DiagnosisResponse::Lines(found)) => {
                 return NodeLines { node, found: *found, box_on: None, silent: None };
             }
             Ok(_) => "it cannot say now",
             Err(reason) => reason,
         };
-        wish.of = Some(node);
-        let said = self.ask_all(&DiagnosisRequest::Lines(Box::new(wish))).await;
+        request.of = Some(node);
+        let said = self.ask_all(&DiagnosisRequest::Lines(Box::new(request))).await;
         let boxes = said.into_iter().filter(|said| said.node != node).filter_map(|said| match said.found {
             Ok(DiagnosisResponse::Lines(found)) => found.last.map(|last| (last, said.node, *found)),
             Ok(_) | Err(_) => None,
@@ -216,8 +216,8 @@ impl Node {
     }
 
     /// Looks through a book here.
-    pub(in crate::node::diagnostics) async fn find_lines(&self, wish: LinesRequest) -> DiagnosisResponse {
-        let dir = match wish.of {
+    pub(in crate::node::diagnostics) async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
+        let dir = match request.of {
             Some(node) => self.box_of(node, logs::LOG_DIR),
             None => self.blackbox_dir().join(logs::LOG_DIR),
         };
@@ -226,7 +226,7 @@ impl Node {
         };
         let found = worker::block(LOOKING, move || {
             let _turn = turn;
-            find(&logs::reader(dir), &wish).map_err(|source| NodeError::Io { doing: LOOKING, source })
+            find(&logs::reader(dir), &request).map_err(|source| NodeError::Io { doing: LOOKING, source })
         });
         found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::Lines(Box::new(found)))
     }
@@ -256,12 +256,12 @@ impl Node {
             }
             Err(error) => return Err(error.into()),
         }
-        let wish = DiagnosisRequest::SetLevel { target: target.to_owned(), level, for_ms };
+        let request = DiagnosisRequest::SetLevel { target: target.to_owned(), level, for_ms };
         let nodes = node.map_or_else(|| self.log_nodes(), |node| vec![node]);
         let asked = nodes.into_iter().map(|node| {
-            let wish = &wish;
+            let request = &request;
             async move {
-                match self.ask_one(node, wish).await {
+                match self.ask_one(node, request).await {
                     Ok(DiagnosisResponse::LevelSet) => None,
                     Ok(DiagnosisResponse::Refused(reason)) => Some((node, reason)),
                     Ok(_) => Some((node, "it cannot do that".to_owned())),
@@ -304,26 +304,28 @@ pub enum LevelOrderError {
 /// See [`find`].
 const LOOKING: &str = "looking through the log";
 
-pub(in crate::node) fn find(reader: &Reader, wish: &LinesRequest) -> std::io::Result<LinesFound> {
-    let filter = Filter::new(wish.search.clone(), wish.after, wish.before);
+pub(in crate::node) fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
+    let filter = Filter::new(request.search.clone(), request.after, request.before);
     let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
     let want = Want {
         since: filter.since(),
         until: filter.until(),
         level_max: filter.level_max(),
         marks: filter.marks(),
-        lines_max: usize::try_from(wish.lines_max).unwrap_or(usize::MAX).min(crate::base::limits::BOOK_PAGE_LINES_MAX),
+        lines_max: usize::try_from(request.lines_max)
+            .unwrap_or(usize::MAX)
+            .min(crate::base::limits::BOOK_PAGE_LINES_MAX),
         bytes_max: BOOK_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
-    let place = match wish.direction {
+    let place = match request.direction {
         Direction::Forward => ReadFrom::From(0),
         Direction::Backward => ReadFrom::Before(u64::MAX),
     };
     let Page { lines, ended, damaged, reached, .. } = reader.page(place, &want, &QueryFilter(&filter))?;
     let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
     let lines = lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
-    let unseen = match wish.direction {
+    let unseen = match request.direction {
         Direction::Forward => filter.since(),
         Direction::Backward => filter.until(),
     };

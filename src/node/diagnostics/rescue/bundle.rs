@@ -19,8 +19,8 @@ impl Rescue {
     ///
     /// # Errors
     /// Where a secret would be in it, or names are to be hidden: only the control state has them all.
-    pub async fn make_bundle(&self, wish: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
-        if wish.hide_names {
+    pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
+        if options.hide_names {
             let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
                           leave that out";
             return Err(NodeError::Unsuitable(reason.to_owned()));
@@ -31,7 +31,7 @@ impl Rescue {
         for view in found.crashes.iter().take(BUNDLE_CRASHES) {
             crashes.extend(self.crash(view.crash.id.as_str()).await.ok());
         }
-        let lines_max = if wish.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
+        let lines_max = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let log = self.log_page(LogQuery { lines_max, ..LogQuery::default() }).await;
         // A disk that does not answer is what the rest may explain.
         let log = log
@@ -48,7 +48,7 @@ impl Rescue {
             ("log", log),
         ];
         let (data, name, vendor) = (self.0.place.data.clone(), self.0.name.clone(), self.0.vendor_key);
-        let packing = move || pack_files(documents, &data, wish, &name, vendor).map_err(NodeError::Unsuitable);
+        let packing = move || pack_files(documents, &data, options, &name, vendor).map_err(NodeError::Unsuitable);
         let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
         *self.0.bundle.lock() = Some(Arc::clone(&bundle));
         Ok(bundle)

@@ -271,7 +271,7 @@ impl DataLocation {
     /// A page of this node's log.
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
         let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
-        let wish = LinesRequest {
+        let request = LinesRequest {
             of: None,
             search: query.search.clone(),
             after: query.after,
@@ -279,7 +279,7 @@ impl DataLocation {
             direction,
             lines_max: u32::try_from(query.lines_max).unwrap_or(u32::MAX),
         };
-        let found = merged::find(&logs::reader(self.log_dir()), &wish);
+        let found = merged::find(&logs::reader(self.log_dir()), &request);
         let found = found.map_err(|source| {
             if source.kind() == std::io::ErrorKind::InvalidInput {
                 NodeError::Unsuitable(source.to_string())

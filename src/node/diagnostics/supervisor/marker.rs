@@ -128,7 +128,7 @@ mod tests {
         let data = dir.path();
         std::fs::create_dir(data.join("blackbox")).unwrap();
         std::fs::create_dir(data.join("identity")).unwrap();
-        let who = identity::bear(&data.join("identity"), "n").unwrap();
+        let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
         assert_eq!(Marker::of(data).note_holding(true, 7, data), None, "the first run");
         let mut second = Marker::of(data);

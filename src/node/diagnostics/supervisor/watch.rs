@@ -171,11 +171,11 @@ impl WatchedWorker {
         if self.bitten.is_none() || self.hung.is_some() {
             return None;
         }
-        let story = self.deck.as_ref().map(CrashBuffer::story).unwrap_or_default();
-        let node = NodeId(story.who.as_ref()?.node);
-        let findings = self.findings(None, None, false, &story);
+        let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
+        let node = NodeId(crash_context.who.as_ref()?.node);
+        let findings = self.findings(None, None, false, &crash_context);
         let (kind, reason) = findings.judge();
-        let mut report = classify::report(node, kind, reason, &story)?;
+        let mut report = classify::report(node, kind, reason, &crash_context)?;
         self.add_vitals(&mut report);
         let report = report.finish();
         self.hung = Some(report.clone());
@@ -187,7 +187,7 @@ impl WatchedWorker {
         status: Option<ExitStatus>,
         out_of_memory: Option<Option<u64>>,
         asked_to_stop: bool,
-        story: &'f CrashContext,
+        crash_context: &'f CrashContext,
     ) -> Findings<'f> {
         Findings {
             status,
@@ -199,7 +199,7 @@ impl WatchedWorker {
             file_limit: file_size::limit(),
             thread_limit: self.threads_refused(),
             address_limit: self.address_limit,
-            story,
+            crash_context,
         }
     }
 
@@ -243,7 +243,7 @@ impl WatchedWorker {
 
     /// The report about its end; `None` without entropy for its name.
     pub(super) fn report(&self, status: ExitStatus, asked_to_stop: bool) -> Option<Report> {
-        let story = self.deck.as_ref().map(CrashBuffer::story).unwrap_or_default();
+        let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
         let kernel = procfs::kernel_on_memory(self.pid);
         let group = Group::own();
         // In a group that it came into a moment ago nobody counted before.
@@ -252,11 +252,11 @@ impl WatchedWorker {
         let killed_more = group.as_ref().is_some_and(|group| group.killed() > before);
         let limit = group.as_ref().and_then(Group::limit);
         let out_of_memory = (killed_more || !kernel.is_empty()).then_some(limit);
-        let findings = self.findings(Some(status), out_of_memory, asked_to_stop, &story);
+        let findings = self.findings(Some(status), out_of_memory, asked_to_stop, &crash_context);
         let (kind, reason) = findings.judge();
         let who = identity::read(&self.data.join("identity")).ok().flatten();
-        let node = story.who.as_ref().map(|who| NodeId(who.node)).or(who.as_ref().map(|who| who.node));
-        let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &story)?;
+        let node = crash_context.who.as_ref().map(|who| NodeId(who.node)).or(who.as_ref().map(|who| who.node));
+        let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
         if let Some(said) = findings.last_words().filter(|_| kind == Kind::Panic) {
             classify::add_panic(&mut report, said);
         }

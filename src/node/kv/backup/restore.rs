@@ -51,7 +51,7 @@ pub struct Restore {
     node: Node,
     caller: Caller,
     file: File,
-    wish: RestoreOptions,
+    options: RestoreOptions,
     contents: Contents,
     place: Permit,
 }
@@ -83,7 +83,7 @@ impl RestoreOptions {
 
 impl Contents {
     /// Reads a file to its last line.
-    fn of(mut file: &File, wish: &RestoreOptions) -> Result<Self, NodeError> {
+    fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
         file.rewind().map_err(refused)?;
         let (mut reader, mut contents, mut is_wanted) = (Reader::new(file), Self::default(), false);
         let now_ms = time::wall_ms();
@@ -107,7 +107,7 @@ impl Contents {
                     Part::Backup(head) => contents.head = Some(head),
                     Part::Access(access) => contents.access = access,
                     Part::Bucket(bucket) => {
-                        is_wanted = wish.wants(&bucket.name);
+                        is_wanted = options.wants(&bucket.name);
                         contents.buckets.push(bucket);
                     }
                     Part::End(_) => {}
@@ -125,25 +125,25 @@ impl Node {
     pub async fn begin_restore(
         &self,
         caller: &Caller,
-        wish: RestoreOptions,
+        options: RestoreOptions,
         body: import::Pieces,
     ) -> Result<Restore, NodeError> {
         drop(self.long_job()?);
         let file = self.take_in(body).await?;
         let place = self.long_job()?;
-        let wanted = wish.clone();
+        let wanted = options.clone();
         let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
         let (file, contents) = read.await?;
-        self.check_room_for(&wish, &contents)?;
-        Ok(Restore { node: self.clone(), caller: caller.clone(), file, wish, contents, place })
+        self.check_room_for(&options, &contents)?;
+        Ok(Restore { node: self.clone(), caller: caller.clone(), file, options, contents, place })
     }
 
     /// Refuses what would mix with what is here.
-    fn check_room_for(&self, wish: &RestoreOptions, contents: &Contents) -> Result<(), NodeError> {
+    fn check_room_for(&self, options: &RestoreOptions, contents: &Contents) -> Result<(), NodeError> {
         let names = |names: Vec<&str>| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
         let saved: Vec<&str> = contents.buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         let here = self.state();
-        match &wish.bucket {
+        match &options.bucket {
             None if here.user_buckets().next().is_some() => {
                 let here = names(here.user_buckets().map(|(name, _)| name.as_str()).collect());
                 let instead = "restore one bucket (`--bucket`), or all of it into a new cluster";
@@ -152,8 +152,8 @@ impl Node {
             Some(bucket) if !saved.contains(&bucket.as_str()) => {
                 Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {}", names(saved))))
             }
-            Some(bucket) if here.buckets.contains_key(&wish.name_of(bucket)) => {
-                let name = wish.name_of(bucket);
+            Some(bucket) if here.buckets.contains_key(&options.name_of(bucket)) => {
+                let name = options.name_of(bucket);
                 Err(refused(format!("there is a bucket `{name}` already; restore it under another name (`--as`)")))
             }
             None | Some(_) => Ok(()),
@@ -167,17 +167,19 @@ impl Restore {
     /// # Errors
     /// [`NodeError`]: a part of it is there.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let Self { node, caller, file, wish, mut contents, place } = self;
-        let tasks = if wish.bucket.is_none() { std::mem::take(&mut contents.access.tasks) } else { BTreeMap::new() };
+        let Self { node, caller, file, options, mut contents, place } = self;
+        let tasks = if options.bucket.is_none() { std::mem::take(&mut contents.access.tasks) } else { BTreeMap::new() };
         let made = contents.head.as_ref().map(|head| head.at.clone()).unwrap_or_default();
         let mut report = RestoreReport { made: made.clone(), ..RestoreReport::default() };
         node.order_in_words(&caller, format!("restores a backup of {made}"), Command::Note).await?;
-        if wish.bucket.is_none() {
+        if options.bucket.is_none() {
             node.restore_access(&caller, contents.access, &mut report).await?;
         }
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns } in contents.buckets.into_iter().filter(|it| wish.wants(&it.name)) {
-            let name = wish.name_of(&name);
+        for BucketHead { name, definition, columns } in
+            contents.buckets.into_iter().filter(|it| options.wants(&it.name))
+        {
+            let name = options.name_of(&name);
             node.order(&caller, Command::PutBucket { name: name.clone(), definition }).await?;
             if !columns.is_empty() {
                 node.order(&caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
@@ -189,7 +191,7 @@ impl Restore {
         let storing = node.clone();
         let stored = worker::block("restoring a backup", move || {
             let _place = place;
-            store(&storing, &file, &wish, buckets, progress)
+            store(&storing, &file, &options, buckets, progress)
         });
         let stored = stored.await?;
         (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
@@ -252,7 +254,7 @@ impl Node {
 fn store(
     node: &Node,
     mut file: &File,
-    wish: &RestoreOptions,
+    options: &RestoreOptions,
     buckets: Vec<Bucket>,
     progress: Progress,
 ) -> Result<ImportReport, NodeError> {
@@ -271,7 +273,7 @@ fn store(
             Line::Value(_) => {}
             Line::Part(part) => {
                 if let Part::Bucket(head) = *part {
-                    is_wanted = wish.wants(&head.name);
+                    is_wanted = options.wants(&head.name);
                     if is_wanted && let Some(bucket) = next.take().or_else(|| buckets.next()) {
                         storing.turn_to(bucket)?;
                     }

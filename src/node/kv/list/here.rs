@@ -230,8 +230,8 @@ pub(super) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bo
 
 impl Node {
     /// Tells another node what this one holds.
-    pub(in crate::node) async fn rows(&self, view: &View, version: u64, wish: RowsRequest) -> Response {
-        let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = wish;
+    pub(in crate::node) async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
+        let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
         // Longer ones are cut by whoever asks: every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
             return Response::Refused(Why::NotYet);

@@ -233,7 +233,7 @@ impl Walk {
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
         // Its share, and some more: they are not spread evenly, and some are dead.
         let share = self.limit * partitions.len() * 5 / (PARTITIONS * 4) + 16;
-        let wish = RowsRequest {
+        let request = RowsRequest {
             partitions,
             bucket: self.bucket,
             prefix: Blob(bytes::Bytes::copy_from_slice(&self.range.prefix)),
@@ -244,7 +244,7 @@ impl Walk {
         };
         let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
         let epoch = view.state.layout.version;
-        let ask = Request::Rows(Box::new(wish));
+        let ask = Request::Rows(Box::new(request));
         let (steady_ms, stamp) = (time::steady_ms().0, self.node.stamp());
         let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, ask };
         let lane = match self.depth {

@@ -32,22 +32,22 @@ impl World {
         let op = OpId(self.next_op);
         self.next_op += 1;
         let keys = self.keys_in_use();
-        let mut doing = self.clients[client].wish(&mut self.io.rng, op, keys, self.io.tombstones);
+        let mut doing = self.clients[client].intent(&mut self.io.rng, op, keys, self.io.tombstones);
         // Named operations of one key are few by design, and a crowd has many.
         doing.keyed &= !self.is_crowded();
         let now = self.io.queue.now();
         if self.calm && now > crate::world::ROUGH + LAST_READS {
             // Everything is well for long: each key is read once more.
             match self.last_reads.iter().position(|read| !*read) {
-                Some(place) => (doing.place, doing.wish, doing.basis) = (place, Intent::Read, None),
+                Some(place) => (doing.place, doing.intent, doing.basis) = (place, Intent::Read, None),
                 None => return,
             }
         }
-        match doing.wish {
+        match doing.intent {
             Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.place)),
             Intent::Put | Intent::Delete => {
                 let basis = doing.basis.clone().unwrap_or_default();
-                self.io.reference.write_begins(now, doing.place, op, &basis, matches!(doing.wish, Intent::Delete));
+                self.io.reference.write_begins(now, doing.place, op, &basis, matches!(doing.intent, Intent::Delete));
             }
         }
         self.clients[client].doing = Some(doing);
@@ -77,15 +77,15 @@ impl World {
         let Some(doing) = &mut device.doing else { return };
         doing.tries += 1;
         let place = KeyId::try_from(doing.place).unwrap_or_default();
-        let word = match doing.wish {
+        let word = match doing.intent {
             Intent::Read => Word::Read { client, turn, place, all: false },
             Intent::Put | Intent::Delete => {
-                let delete = matches!(doing.wish, Intent::Delete);
+                let delete = matches!(doing.intent, Intent::Delete);
                 let wanted = Wanted { place, op: doing.op, keyed: doing.keyed, basis: doing.basis.clone(), delete };
                 Word::Write { client, turn, wanted: Box::new(wanted) }
             }
         };
-        let text = format!("c{client} asks n{}: {:?} k{} {:?}", host + 1, doing.wish, doing.place, doing.op);
+        let text = format!("c{client} asks n{}: {:?} k{} {:?}", host + 1, doing.intent, doing.place, doing.op);
         self.io.trace(|| text);
         let here = self.nodes.len() + client;
         if self.io.lives[host].1 {
@@ -109,7 +109,7 @@ impl World {
             return self.io.check(Err(Violation(Promise::Answered, text)));
         }
         // What may have been done is asked for again only under its name.
-        if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.wish, Intent::Read) {
+        if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.intent, Intent::Read) {
             return self.done(client);
         }
         self.ask(client);
@@ -123,7 +123,7 @@ impl World {
             op: doing.op,
             keyed: true,
             basis: doing.basis.clone(),
-            delete: matches!(doing.wish, Intent::Delete),
+            delete: matches!(doing.intent, Intent::Delete),
         };
         let word = Word::Write { client, turn: 0, wanted: Box::new(wanted) };
         let (life, delay) = (self.io.lives[host].0, self.io.rng.within(1_000, 10_000_000));
