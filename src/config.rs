@@ -16,8 +16,8 @@ use crate::base::{file, redact, time};
 use crate::proto::kv::backup::Schedule;
 
 mod check;
-pub mod despite;
 mod keys;
+pub mod lenient;
 mod recipient;
 mod text;
 

@@ -7,7 +7,7 @@ pub mod lane;
 pub mod log;
 pub mod machine;
 pub mod match_index;
+pub mod message;
 pub mod recover;
 pub mod snapshot;
 pub mod types;
-pub mod words;

@@ -12,8 +12,8 @@ use crate::base::{checksum, codec, limits};
 use crate::config::Config;
 use crate::control::log::record;
 use crate::control::log::record::Record;
-use crate::control::words::{Request, RequestFrame, ResponseFrame};
-use crate::control::{snapshot, words};
+use crate::control::message::{Request, RequestFrame, ResponseFrame};
+use crate::control::{message, snapshot};
 use crate::http::framing::Framing;
 use crate::http::path;
 use crate::http::query::Query;
@@ -142,7 +142,7 @@ pub fn control(bytes: &[u8]) {
     let _not_sealed = snapshot::decode(bytes);
     // With the checksum that it would have, so that the content is reached.
     let sealed = |context: &[u8]| [bytes, &checksum::crc32c(&[context, bytes]).to_le_bytes()].concat();
-    if let Some(question) = RequestFrame::unseal(&sealed(words::QUESTION)) {
+    if let Some(question) = RequestFrame::unseal(&sealed(message::QUESTION)) {
         assert_eq!(RequestFrame::unseal(&question.seal()), Some(question.clone()));
         match question.ask {
             Request::Append { lines, .. } => lines.into_iter().for_each(|line| drop(line.entry())),
@@ -156,7 +156,7 @@ pub fn control(bytes: &[u8]) {
             | Request::StillLeads(_) => {}
         }
     }
-    if let Some(reply) = ResponseFrame::unseal(&sealed(words::ANSWER)) {
+    if let Some(reply) = ResponseFrame::unseal(&sealed(message::ANSWER)) {
         assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
     }
     if let Ok(record) = Record::unseal(&sealed(record::CONTEXT)) {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! 0     words, shared: magic, stage, two beats, ends of the rings, lengths of the slots, counts by kind of work
-//! …     ring of log lines, ring of events, slots (each sealed: what is torn is seen), lines of the supervisor ([`heard`])
+//! …     ring of log lines, ring of events, slots (each sealed: what is torn is seen), lines of the supervisor ([`supervisor_log`])
 //! ```
 
 use std::fs::File;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::limits::{CRASH_BACKTRACE_BYTES, DECK_EVENT_BYTES, DECK_LOG_BYTES, DECK_SAID_BYTES};
 use crate::base::{codec, memory};
 
-pub mod heard;
+pub mod supervisor_log;
 
 /// Names the descriptor to the worker.
 pub const DECK: &str = "RINGFORT_DECK";

@@ -34,7 +34,7 @@ use crate::node::diagnostics::supervisor;
 use crate::store::data_dir;
 
 mod log;
-mod words;
+mod text;
 
 /// A node must be ready within this time; a large journal may have to be replayed.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -262,7 +262,7 @@ async fn run(arguments: &DevArguments, nodes: &mut [DevNode], before: Option<Bef
     let failed = |error: io::Error| Failure::io(dir.display(), &error);
     let (new, there): (Vec<&DevNode>, Vec<&DevNode>) = nodes.iter().partition(|node| node.is_new());
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
-    output::note(words::beginning(dir, &names(there), &names(new)));
+    output::note(text::beginning(dir, &names(there), &names(new)));
     start_all(arguments, nodes, global.verbose).await?;
     let document = prepare(arguments, nodes, before, global.verbose).await?;
     data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes()).map_err(failed)?;
@@ -317,7 +317,7 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
     if let [first, _, ..] = nodes {
         let status = first.local().ask(Method::GET, "/v1/status").await?;
         let may_be_lost = status.pointer("/survives/machines").and_then(Value::as_u64).unwrap_or(0);
-        words::together(nodes.len(), may_be_lost).iter().for_each(output::note);
+        text::together(nodes.len(), may_be_lost).iter().for_each(output::note);
     }
     Ok(())
 }
@@ -437,7 +437,7 @@ async fn prepare(
     for import in &arguments.import {
         let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }).await;
         let named = |Failure { exit, message }| Failure::new(exit, format!("{}: {message}", import.file.display()));
-        let said = words::imported(import, &report.map_err(named)?);
+        let said = text::imported(import, &report.map_err(named)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);
     }
     let sign_in = sign_in_path(&local).await?;
@@ -536,7 +536,7 @@ async fn tell(arguments: &DevArguments, nodes: &[DevNode], document: &Value) {
         matches!((std::path::absolute(&arguments.data), std::path::absolute(DEV_DIR)), (Ok(a), Ok(b)) if a == b);
     let here = if is_here { String::new() } else { format!("RINGFORT_DATA={} ", first.data.display()) };
     let try_it = match some_key(&first.local(), &arguments.import).await {
-        Some((bucket, key)) => words::read(&first.url, text("/device_token"), &bucket, &key),
+        Some((bucket, key)) => text::read(&first.url, text("/device_token"), &bucket, &key),
         None => {
             "nothing is stored yet: make a bucket in the console, or start with --import BUCKET=FILE.csv".to_owned()
         }

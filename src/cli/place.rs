@@ -13,7 +13,7 @@ use crate::base::{file, time};
 use crate::cli::client::Client;
 use crate::cli::output;
 use crate::cli::output::{Done, Failure};
-use crate::config::{Config, ConfigError, Row, despite};
+use crate::config::{Config, ConfigError, Row, lenient};
 use crate::node::access::certificate;
 use crate::node::access::certificate::Files;
 use crate::proto::cluster::invite::JoinToken;
@@ -89,7 +89,7 @@ impl RunArguments {
     /// Where the data is, as far as a configuration says so that may be refused.
     #[must_use]
     pub fn data_despite(&self) -> PathBuf {
-        despite::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
+        lenient::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
     }
 
     fn flags(&self) -> Vec<(&'static str, String)> {

@@ -24,8 +24,8 @@ use crate::base::limits::CONTROL_HEARTBEAT;
 use crate::base::time;
 use crate::control::machine::View;
 use crate::control::match_index::Matched;
+use crate::control::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
 use crate::control::types::{Ballot, Id, Line, Types};
-use crate::control::words::{Appended, Request, RequestFrame, Response, ResponseFrame};
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

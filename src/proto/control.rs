@@ -26,18 +26,18 @@ use crate::proto::kv::bucket::{Definition, OutOfRange, Word, word};
 use crate::proto::tasks::TaskError;
 use crate::proto::tasks::state::{TaskCommand, Tasks};
 
+mod access;
+mod audit_text;
 mod buckets;
 pub mod bytes;
 pub mod election;
 pub mod layout;
 pub mod members;
 pub mod part;
-mod people;
 pub mod recovery;
 mod tasks;
 pub mod update;
 pub mod voters;
-mod words;
 
 #[cfg(test)]
 mod tests;

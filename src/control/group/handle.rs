@@ -12,8 +12,8 @@ use crate::base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_STATE_BYTES_
 use crate::base::time;
 use crate::control::group::{Group, Inner, draw, now_ms};
 use crate::control::machine;
+use crate::control::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
 use crate::control::types::{Ballot, Id, Line, MembershipEntry};
-use crate::control::words::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
 use crate::proto::control::Command;
 use crate::proto::control::members::Change;
 

@@ -11,8 +11,8 @@ use crate::base::limits::{
 };
 use crate::base::time;
 use crate::control::group::{Inner, draw, ended, now_ms, spawn};
+use crate::control::message::{Request, Response};
 use crate::control::types::Members;
-use crate::control::words::{Request, Response};
 use crate::proto::control::election::Step;
 
 /// Keeps a group until it is closed or gone.

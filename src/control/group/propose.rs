@@ -14,7 +14,7 @@ use crate::base::{codec, time};
 use crate::control::consensus::{Consensus, Proposal, ProposeError};
 use crate::control::group::{Group, Inner, spawn};
 use crate::control::lane::LaneError;
-use crate::control::words::{Proposed, Request, Response};
+use crate::control::message::{Proposed, Request, Response};
 use crate::proto::control::{Applied, Command, State};
 
 impl Consensus for Group {

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use crate::base::id::NodeId;
 use crate::control::group::{Group, Inner};
 use crate::control::lane::LaneError;
+use crate::control::message::Status;
 use crate::control::types::{Ballot, Members};
-use crate::control::words::Status;
 use crate::proto::cluster::durability::VoteGuard;
 
 impl Group {

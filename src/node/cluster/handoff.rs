@@ -30,8 +30,8 @@ use crate::store::partition::{Decision, StoreError};
 
 mod anew;
 pub(in crate::node) mod give;
+pub(in crate::node) mod hinted;
 pub(in crate::node) mod pull;
-pub(in crate::node) mod tell;
 
 /// How far this node is with the slots that it is to own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -306,7 +306,7 @@ impl Keeper {
             if view.state.member(other).is_none() {
                 node.0.cluster.hints.forget(other);
             } else if !self.telling.contains_key(&other) && !node.is_silent(other) {
-                self.telling.insert(other, worker::spawn("telling what was missed", tell::run(node.clone(), other)));
+                self.telling.insert(other, worker::spawn("telling what was missed", hinted::run(node.clone(), other)));
             }
         }
     }

@@ -19,9 +19,9 @@ use crate::node::cluster::view::now_ms;
 use crate::node::diagnostics::drill::spare;
 use crate::node::diagnostics::load::LoadReport;
 use crate::node::{Node, worker};
+use crate::proto::cluster::member::message::{Digests, Goodbye, News, Serving};
 use crate::proto::cluster::member::view::{Link, PeerState, Reason, Status};
-use crate::proto::cluster::member::words::{Digests, Goodbye, News, Serving};
-use crate::proto::cluster::member::{Effect, Membership, Setup, words};
+use crate::proto::cluster::member::{Effect, Membership, Setup, message};
 use crate::proto::control::members::{Member, MemberState};
 use crate::proto::control::voters::Candidate;
 
@@ -317,7 +317,7 @@ impl Keeper {
                     self.membership.leave(Goodbye::Restart, now_ms());
                 }
                 Some((from, bytes)) = gossip.recv() => {
-                    let (stamp, bytes) = words::stamped(&bytes);
+                    let (stamp, bytes) = message::stamped(&bytes);
                     self.node.hear_stamp(stamp);
                     if let Err(ignored) = self.membership.handle_message(from, bytes, now_ms()) {
                         tracing::debug!(%from, ?ignored, "gossip was not taken");
@@ -339,7 +339,7 @@ impl Keeper {
     fn send(&mut self) {
         while let Some(Effect::Send { to, bytes }) = self.membership.poll_effect() {
             // What is lost is said again.
-            let _lost = self.peers.send(to, Lane::Gossip, &words::stamp(self.node.stamp(), &bytes));
+            let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.node.stamp(), &bytes));
         }
     }
 

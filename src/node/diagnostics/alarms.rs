@@ -36,13 +36,13 @@ use crate::proto::diagnostics::event::lasting;
 mod access;
 mod alike;
 mod config;
+mod gossiped;
 mod links;
 mod members;
 mod process;
 mod quorum;
 mod rejections;
 mod roots;
-mod told;
 mod twins;
 
 /// What was found so far.
@@ -61,7 +61,7 @@ pub struct Alarms {
     /// Why there is no local control socket.
     no_socket: OnceLock<String>,
     /// What others said of themselves.
-    heard: Mutex<told::FirstReported>,
+    heard: Mutex<gossiped::FirstReported>,
     /// By how many milliseconds this node's clock is behind the middle of all, where that is worth an alarm.
     behind_ms: AtomicU64,
 }
@@ -109,7 +109,7 @@ impl Node {
     pub fn alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms_seen();
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
-        alarms.extend(self.told().into_iter().filter(|alarm| !known.contains(&alarm.key())));
+        alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
         self.note_alike(&mut alarms);
         fold(alarms)
     }
@@ -148,7 +148,7 @@ impl Node {
                 all.add(said.node, &alarm);
             }
         }
-        all.add_gossiped(self.told());
+        all.add_gossiped(self.gossiped_alarms());
         all.drop_refuted();
         self.note_alike_of_all(&mut all);
         all

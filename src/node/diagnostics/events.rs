@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::base::id::NodeId;
 use crate::base::limits::{EVENTS_TICK, TIMELINE_LOOK_BACK};
 use crate::base::{flight, time};
-use crate::control::words;
+use crate::control::message;
 use crate::node::Node;
 use crate::node::cluster::{plan, ring};
 use crate::proto::access::audit::Chain;
@@ -214,7 +214,7 @@ impl Node {
             let addresses = member.addresses.clone();
             (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
         };
-        let words::Status { leader, term, .. } = self.0.consensus.status();
+        let message::Status { leader, term, .. } = self.0.consensus.status();
         // Before what they are about, which otherwise could be told of after its alarm.
         let alarms = self.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
         ClusterSnapshot {

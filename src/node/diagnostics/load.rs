@@ -8,7 +8,7 @@ use crate::base::limits::SAMPLE_EVERY;
 use crate::base::time;
 use crate::node::Node;
 use crate::node::diagnostics::series::Range;
-use crate::proto::cluster::member::words::{Digests, DiskNews, HandoffNews};
+use crate::proto::cluster::member::message::{Digests, DiskNews, HandoffNews};
 
 /// The last ones, and what the next ones are counted from.
 #[derive(Debug, Default)]

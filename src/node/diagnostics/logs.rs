@@ -16,14 +16,14 @@ use tracing::Metadata;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-use crate::base::flight::heard;
+use crate::base::flight::supervisor_log;
 use crate::base::id::NodeId;
 use crate::base::limits::{
     BOOK_SEGMENT_BYTES, LOG_BYTES_MAX, LOG_LEVEL_FOR_MAX, LOG_LEVELS_MAX, LOG_QUEUE_BYTES_MAX, LOG_QUEUE_LINES_MAX,
     LOG_SYNC_EVERY, LOG_TARGET_BYTES_MAX, LOG_TICK,
 };
 use crate::base::{flight, time};
-use crate::node::diagnostics::logs::shown::StderrWriter;
+use crate::node::diagnostics::logs::stderr::StderrWriter;
 use crate::proto::diagnostics::flood::{Flood, Verdict};
 use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::stamp::Stamp;
@@ -33,7 +33,7 @@ use crate::store::logbook::{Bounds, Mark, Writer};
 
 pub mod layer;
 pub mod merged;
-mod shown;
+mod stderr;
 
 /// In front of every filter, so that one that names them wins. The warnings of `h2` are about what clients send, one for
 /// each frame, and whoever may connect could fill the disk with them. `openraft` tells of every step, and of a node that
@@ -536,7 +536,7 @@ impl Keeper {
     /// What the supervisor says is shown by itself, and kept here. It gets a stamp of now, as a book is in order; the time at
     /// which it was said is with it.
     fn hear_supervisor(&mut self) {
-        let said = heard::hear(self.heard);
+        let said = supervisor_log::hear(self.heard);
         self.heard += said.len() as u64;
         for mut record in said.split(|byte| *byte == b'\n').filter_map(Record::parse) {
             record.fields.insert("said_at".to_owned(), time::rfc3339(record.stamp.ms()));

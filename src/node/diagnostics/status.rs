@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde::Serialize;
 
 use crate::base::{listen, release, time};
-use crate::control::words;
+use crate::control::message;
 use crate::node::cluster::handoff::Progress;
 use crate::node::cluster::repair::Counts;
 use crate::node::cluster::survival::Survives;
@@ -127,7 +127,7 @@ impl Node {
     }
 
     fn control_view(&self) -> ControlView {
-        let words::Status { leader, term, next, generation, contact_ms, .. } = self.0.consensus.status();
+        let message::Status { leader, term, next, generation, contact_ms, .. } = self.0.consensus.status();
         ControlView { leader, term, applied: next, generation, contact_ms }
     }
 

@@ -23,13 +23,13 @@ use crate::base::limits::{
 use crate::base::time::millis;
 use crate::proto::cluster::member::clock::{SeededRng, Timers};
 use crate::proto::cluster::member::identity::Id;
+use crate::proto::cluster::member::message::{Goodbye, Ignored, News, Record};
 use crate::proto::cluster::member::view::{Link, PeerState, Sight, Status};
-use crate::proto::cluster::member::words::{Goodbye, Ignored, News, Record};
 
 mod clock;
 mod identity;
+pub mod message;
 pub mod view;
-pub mod words;
 
 #[cfg(test)]
 mod tests;
@@ -173,7 +173,7 @@ impl Membership {
             return Err(Ignored::Twin);
         }
         let Some(peer) = self.peers.get_mut(&from) else { return Err(Ignored::Stranger) };
-        let (record, packet) = words::decode(self.setup.cluster, from, bytes)?;
+        let (record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.heard_ms = Some(now_ms);
         let newer = |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(newer) {
@@ -407,7 +407,7 @@ impl Membership {
         if self.effects.len() >= MEMBER_MESSAGES_WAITING_MAX {
             self.effects.pop_front();
         }
-        let bytes = words::encode(self.setup.cluster, &self.record, packet);
+        let bytes = message::encode(self.setup.cluster, &self.record, packet);
         self.effects.push_back(Effect::Send { to, bytes });
     }
 

@@ -15,8 +15,8 @@ use crate::base::limits::{
 };
 use crate::base::time;
 use crate::proto::cluster::ring::layout::{Candidate, Layout};
+use crate::proto::control::access::{check_name, check_node_name};
 use crate::proto::control::part::{Drain, Part, Pause};
-use crate::proto::control::people::{check_name, check_node_name};
 use crate::proto::control::{Applied, Birth, Refused, State};
 use crate::proto::kv::bucket::OutOfRange;
 

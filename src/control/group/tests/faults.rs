@@ -12,8 +12,8 @@ use crate::control::consensus::{Consensus, ProposeError};
 use crate::control::group::tests::{Cluster, Net, birth, eventually, is_refusal, names, put};
 use crate::control::group::{Birth, Group, spawn};
 use crate::control::lane::Nobody;
+use crate::control::message::{Request, RequestFrame};
 use crate::control::types::Ballot;
-use crate::control::words::{Request, RequestFrame};
 use crate::proto::control::Applied;
 use crate::store::journal::JournalError;
 

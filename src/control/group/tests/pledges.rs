@@ -8,8 +8,8 @@ use crate::base::id::NodeId;
 use crate::control::consensus::Consensus;
 use crate::control::group::tests::{Cluster, eventually, names, put};
 use crate::control::group::{Birth, Group};
+use crate::control::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
 use crate::control::types::Ballot;
-use crate::control::words::{Appended, Request, RequestFrame, Response, ResponseFrame};
 use crate::proto::cluster::durability::VoteGuard;
 
 const WITHIN: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use crate::node::Node;
 use crate::node::cluster::repair::view::PartitionConvergence;
 use crate::node::cluster::view::{View, now_ms};
 use crate::proto::cluster::exchange::heals::Backlog;
-use crate::proto::cluster::member::words::Digests;
+use crate::proto::cluster::member::message::Digests;
 use crate::proto::control::State;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::agree;

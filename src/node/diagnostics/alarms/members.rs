@@ -4,7 +4,7 @@ use crate::base::id::NodeId;
 use crate::base::limits::UNHEARD_DOUBT;
 use crate::base::time::millis;
 use crate::net::peer::trouble::{Kind, Trouble};
-use crate::node::diagnostics::alarms::{mib, told};
+use crate::node::diagnostics::alarms::{gossiped, mib};
 use crate::proto::cluster::member::view::{PeerState, Reason, Status};
 use crate::proto::control::members::Member;
 use crate::proto::diagnostics::alarm::code::Code;
@@ -46,7 +46,7 @@ pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: 
                     news.requests_per_s,
                     news.load,
                     mib(news.disk.free)
-                ) + &told::last_words(news.alarms)
+                ) + &gossiped::last_words(news.alarms)
             }
             None => String::new(),
         };

@@ -6,7 +6,7 @@ use foca::State;
 use crate::base::limits::{GONE_AFTER, HEARD_LATELY, HEARD_STILL, RESTART_PATIENCE, UNHEARD_DOUBT};
 use crate::base::time::millis;
 use crate::proto::cluster::member::identity::Id;
-use crate::proto::cluster::member::words::{Goodbye, News, Record};
+use crate::proto::cluster::member::message::{Goodbye, News, Record};
 
 /// Whether it lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -206,8 +206,8 @@ mod tests {
     use crate::base::limits::{GONE_AFTER, UNHEARD_DOUBT};
     use crate::base::time::millis;
     use crate::proto::cluster::member::identity::Id;
+    use crate::proto::cluster::member::message::{Goodbye, News, Record};
     use crate::proto::cluster::member::view::{Link, MayReturn, PeerState, Reason, Sight, Status};
-    use crate::proto::cluster::member::words::{Goodbye, News, Record};
 
     #[test]
     fn a_goodbye_is_true_of_the_life_that_said_it() {

@@ -21,7 +21,7 @@ impl Node {
     }
 
     /// What those that are there said last of themselves.
-    pub(super) fn told(&self) -> Vec<Alarm> {
+    pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
         let (state, sight, now_ms) = (self.state(), self.sight(), time::wall_ms());
         let mut heard = self.0.cluster.alarms.heard.lock();
         let before = std::mem::take(&mut *heard);
