@@ -33,7 +33,6 @@ use crate::node::diagnostics::alarms::Alarms;
 use crate::node::diagnostics::blackbox::{BlackBoxes, last_minutes};
 use crate::node::diagnostics::bundle::Bundles;
 use crate::node::diagnostics::crashes::last_words::Ends;
-use crate::node::diagnostics::events::Events;
 use crate::node::diagnostics::health::Health;
 use crate::node::diagnostics::inside;
 use crate::node::diagnostics::load::Figures;
@@ -165,7 +164,6 @@ struct Cluster {
     sight: watch::Sender<Arc<Sight>>,
     /// Which links to them are broken, and why.
     reach: Reach,
-    events: Events,
     /// What changed, on its way to the disk.
     timeline: Timeline,
     /// What is wrong, as judged so far.
@@ -201,7 +199,6 @@ impl Cluster {
             repair: Repair::default(),
             sight: watch::Sender::default(),
             reach: Reach::default(),
-            events: Events::default(),
             timeline: Timeline::default(),
             alarms: Alarms::default(),
             past: Mutex::default(),

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
 
-use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -22,16 +21,9 @@ use crate::proto::control::members::Member;
 use crate::proto::diagnostics::alarm::Alarm;
 use crate::proto::diagnostics::event::presence::{Change, Presence};
 use crate::proto::diagnostics::event::{
-    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents, Repairs,
+    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, Repairs,
 };
 use crate::proto::diagnostics::{event, timeline};
-
-/// The last events, and who waits for more.
-#[derive(Default)]
-pub struct Events {
-    kept: Mutex<RecentEvents>,
-    last: watch::Sender<u64>,
-}
 
 /// Names an event: `NODE.START.NUMBER`. Another node, and each life of a node, counts its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,12 +72,6 @@ pub struct Following {
     pub events: Vec<EventView>,
     /// To ask for those behind.
     pub last: EventId,
-}
-
-impl Events {
-    fn kept(&self) -> MutexGuard<'_, RecentEvents> {
-        self.kept.lock()
-    }
 }
 
 impl Node {
@@ -168,20 +154,13 @@ impl Node {
         }
         let now = time::rfc3339(time::wall_ms());
         events.iter().for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
-        let mut kept = self.0.cluster.events.kept();
-        let (node, start) = (self.who().node, self.life());
-        for event in events {
-            let at_ms = time::wall_ms();
-            self.keep_change(EventId { node, start, seq: kept.last() + 1 }, at_ms, &event);
-            kept.push(at_ms, event);
-        }
-        self.0.cluster.events.last.send_replace(kept.last());
+        self.append_to_timeline(events);
     }
 
     /// Hears of further events.
     #[must_use]
     pub fn new_events(&self) -> watch::Receiver<u64> {
-        self.0.cluster.events.last.subscribe()
+        self.0.cluster.timeline.last_seq.subscribe()
     }
 
     /// All that is kept behind this one; without one, all that is kept.
@@ -189,7 +168,7 @@ impl Node {
     pub fn events_after(&self, id: Option<EventId>) -> Following {
         let mine = EventId { node: self.who().node, start: self.life(), seq: 0 };
         let known = id.filter(|id| (id.node, id.start) == (mine.node, mine.start));
-        let kept = self.0.cluster.events.kept();
+        let kept = self.0.cluster.timeline.recent.lock();
         let rest = kept.after(known.map_or(0, |id| id.seq));
         let last = EventId { seq: kept.last(), ..mine };
         let events = rest.events.into_iter().map(|told| view(EventId { seq: told.seq, ..mine }, told)).collect();
@@ -197,7 +176,7 @@ impl Node {
         Following { missed: id.is_some() && (known.is_none() || rest.missed), events, last }
     }
 
-    fn life(&self) -> u64 {
+    pub(super) fn life(&self) -> u64 {
         self.0.cluster.marks.read(|marks| marks.starts)
     }
 

@@ -1,14 +1,14 @@
 //! What changed, kept on disk and put together from all nodes: the driver of `proto::diagnostics::timeline`. Entries are the
 //! events that matter for long; a full or slow disk never makes anybody wait, it makes this list shorter.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::base::codec::Blob;
 use crate::base::id::NodeId;
@@ -23,7 +23,7 @@ use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::crash::UNNOTED;
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::event::{Event, Kind};
+use crate::proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
 use crate::proto::diagnostics::logline::Record;
 use crate::proto::diagnostics::logline::stamp::Stamp;
 use crate::proto::diagnostics::timeline;
@@ -36,12 +36,14 @@ pub const TIMELINE_DIR: &str = "timeline";
 
 const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_BOOK_BYTES };
 
-/// What waits for the disk.
+/// The events of this node: the latest in memory, and the queue to the disk.
 pub struct Timeline {
     send: mpsc::Sender<Record>,
     queue: Mutex<Option<mpsc::Receiver<Record>>>,
-    /// The last ones, whether a disk has them or not: its directory may be gone, or hidden.
-    recent: Mutex<VecDeque<Record>>,
+    /// Serves the event stream, and stands in for a disk whose directory is gone or hidden.
+    pub(super) recent: Mutex<RecentEvents>,
+    /// Wakes the followers of the event stream.
+    pub(super) last_seq: watch::Sender<u64>,
     last_stamp: AtomicU64,
     lost: AtomicU64,
 }
@@ -49,8 +51,8 @@ pub struct Timeline {
 impl Default for Timeline {
     fn default() -> Self {
         let (send, queue) = mpsc::channel(TIMELINE_WAITING_MAX);
-        let recent = Mutex::default();
-        Self { send, queue: Mutex::new(Some(queue)), recent, last_stamp: AtomicU64::new(0), lost: AtomicU64::new(0) }
+        let (recent, last_seq, last_stamp, lost) = Default::default();
+        Self { send, queue: Mutex::new(Some(queue)), recent, last_seq, last_stamp, lost }
     }
 }
 
@@ -190,40 +192,26 @@ impl Node {
         }
     }
 
-    /// Takes what is worth keeping; what does not fit is counted.
-    pub(in crate::node) fn keep_change(&self, id: EventId, at_ms: u64, event: &Event) {
-        if !event.kind.is_kept() {
-            return;
-        }
+    /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
+    pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
         let timeline = &self.0.cluster.timeline;
-        let clock = self.stamp().max(Stamp::of_ms(at_ms).0);
-        let next = |last| Some(timeline::stamp_after(last, clock));
-        let before = timeline.last_stamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
-        let stamp = Stamp(timeline::stamp_after(before.unwrap_or_default(), clock));
-        let Event { kind, node, code, text, epoch, by } = event.clone();
-        let lost = timeline.lost.swap(0, Ordering::Relaxed);
-        let text = if lost > 0 { format!("{text} ({lost} entries before this one are lost)") } else { text };
-        let entry = Entry {
-            id: id.to_string(),
-            stamp,
-            teller: id.node,
-            kind: kind.name().to_owned(),
-            node,
-            code: code.map(str::to_owned),
-            epoch,
-            by,
-            text,
-        };
-        let record = entry.to_record(id.start, id.seq);
+        let (node, start) = (self.who().node, self.life());
         let mut recent = timeline.recent.lock();
-        if recent.len() >= TIMELINE_WAITING_MAX {
-            recent.pop_front();
+        for event in events {
+            let (seq, at_ms) = (recent.last() + 1, time::wall_ms());
+            let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
+            if numbered.event.kind.is_kept() {
+                let clock = self.stamp().max(numbered.stamp.0);
+                numbered.stamp = Stamp(timeline::stamp_after(timeline.last_stamp.load(Ordering::Relaxed), clock));
+                timeline.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
+                numbered.lost_before = timeline.lost.swap(0, Ordering::Relaxed);
+                if timeline.send.try_send(record_of(node, start, &numbered)).is_err() {
+                    timeline.lost.store(numbered.lost_before + 1, Ordering::Relaxed);
+                }
+            }
+            recent.push(numbered);
         }
-        recent.push_back(record.clone());
-        drop(recent);
-        if timeline.send.try_send(record).is_err() {
-            timeline.lost.fetch_add(lost + 1, Ordering::Relaxed);
-        }
+        timeline.last_seq.send_replace(recent.last());
     }
 
     /// How this node's life before ended, in words, where it did not in order.
@@ -302,9 +290,10 @@ impl Node {
     }
 
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
+        let (node, start) = (self.who().node, self.life());
         let recent = self.0.cluster.timeline.recent.lock();
-        let fits = |record: &&Record| (since_ms..=until_ms).contains(&record.stamp.ms());
-        recent.iter().filter(fits).map(Record::encode).collect()
+        let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
+        fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
     }
 
     /// What all nodes are called, also those that are removed.
@@ -344,6 +333,16 @@ impl Node {
         }
         Gathered { linked: timeline::link(entries), unanswered }
     }
+}
+
+/// The line that stands for an event on disk and between nodes.
+fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
+    let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
+    let Event { kind, node, code, text, epoch, by } = event;
+    let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
+    let id = EventId { node: teller, start, seq }.to_string();
+    let (kind, code) = (kind.name().to_owned(), code.map(str::to_owned));
+    Entry { id, stamp, teller, kind, node, code, epoch, by, text }.to_record(start, seq)
 }
 
 /// Lines of the disk and those in memory that are not among them, oldest first.

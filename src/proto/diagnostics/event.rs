@@ -9,6 +9,7 @@ use crate::base::limits::{EVENTS_KEPT, REPAIR_REST_LOOKS, REPAIRS_TOGETHER_MS};
 use crate::proto::cluster::member::view::Status;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::alarm::Key;
+use crate::proto::diagnostics::logline::stamp::Stamp;
 
 pub mod presence;
 #[cfg(test)]
@@ -457,10 +458,14 @@ pub struct NumberedEvent {
     pub seq: u64,
     /// Wall milliseconds.
     pub at_ms: u64,
+    /// Its position in the timeline.
+    pub stamp: Stamp,
+    /// How many entries directly before it found no room in the queue to the disk.
+    pub lost_before: u64,
     pub event: Event,
 }
 
-/// The last events.
+/// The tail of the timeline in memory: the last [`EVENTS_KEPT`] events, and as many of the kinds that go to disk.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last: u64,
@@ -476,13 +481,25 @@ pub struct Rest {
 }
 
 impl RecentEvents {
-    /// Adds one; the oldest goes where there are too many.
-    pub fn push(&mut self, at_ms: u64, event: Event) {
-        self.last += 1;
-        self.events.push_back(NumberedEvent { seq: self.last, at_ms, event });
-        if self.events.len() > EVENTS_KEPT {
+    /// Adds the event that follows [`Self::last`]. Transient events never push out those that the disk may lack.
+    pub fn push(&mut self, event: NumberedEvent) {
+        self.last = event.seq;
+        self.events.push_back(event);
+        let expired = self.expired();
+        self.events.retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
+        if self.lasting().count() > EVENTS_KEPT {
             self.events.pop_front();
         }
+    }
+
+    /// The events of the kinds that go to disk, oldest first.
+    pub fn lasting(&self) -> impl Iterator<Item = &NumberedEvent> {
+        self.events.iter().filter(|numbered| numbered.event.kind.is_kept())
+    }
+
+    /// The number of the last event that a follower can no longer get.
+    fn expired(&self) -> u64 {
+        self.last.saturating_sub(EVENTS_KEPT as u64)
     }
 
     /// The number of the last one; 0 before the first.
@@ -494,9 +511,8 @@ impl RecentEvents {
     /// Those behind this number. One that was never given is of somebody else's events.
     #[must_use]
     pub fn after(&self, seq: u64) -> Rest {
-        let oldest = self.events.front().map_or(self.last + 1, |told| told.seq);
-        let missed = seq > self.last || seq + 1 < oldest;
-        let from = if seq > self.last { 0 } else { seq };
+        let missed = seq > self.last || seq < self.expired();
+        let from = if missed { self.expired() } else { seq };
         Rest { missed, events: self.events.iter().filter(|told| told.seq > from).cloned().collect() }
     }
 }

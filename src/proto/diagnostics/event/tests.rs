@@ -1,6 +1,9 @@
 //! Two looks, one after the other, and what is told of them.
 
-use super::{ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, RecentEvents, Repaired, Repairs, between};
+use super::{
+    ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents, Repaired, Repairs,
+    Stamp, between,
+};
 use crate::base::id::NodeId;
 use crate::base::limits::{EVENTS_KEPT, REPAIRS_TOGETHER_MS};
 use crate::proto::cluster::member::view::Status;
@@ -135,7 +138,7 @@ fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
     let mut kept = RecentEvents::default();
     assert_eq!((kept.after(0).missed, kept.after(1).missed), (false, true));
     for at in 0..EVENTS_KEPT as u64 + 10 {
-        kept.push(at, event());
+        kept.push(numbered(at + 1, event()));
     }
     let seqs = |seq| kept.after(seq).events.iter().map(|told| told.seq).collect::<Vec<_>>();
     let last = EVENTS_KEPT as u64 + 10;
@@ -145,6 +148,22 @@ fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
     assert!(kept.after(last).events.is_empty() && !kept.after(last).missed);
     // A number of another life: all that is kept, and the word that there was more.
     assert!(kept.after(last + 1).missed && seqs(last + 1).len() == EVENTS_KEPT);
+}
+
+fn numbered(seq: u64, event: Event) -> NumberedEvent {
+    NumberedEvent { seq, at_ms: seq, stamp: Stamp(seq), lost_before: 0, event }
+}
+
+#[test]
+fn transient_events_do_not_push_entries_of_the_timeline_out() {
+    let mut recent = RecentEvents::default();
+    for kind in [Kind::MemberDown, Kind::LayoutPhase] {
+        for _ in 0..EVENTS_KEPT + 10 {
+            recent.push(numbered(recent.last() + 1, Event::of_all(kind, String::new())));
+        }
+    }
+    assert!(recent.lasting().map(|entry| entry.seq).eq(11..=EVENTS_KEPT as u64 + 10));
+    assert_eq!((recent.after(0).events.len(), recent.events.len()), (EVENTS_KEPT, 2 * EVENTS_KEPT));
 }
 
 #[test]
