@@ -158,93 +158,178 @@ pub struct Patience {
     pub clear_ms: u64,
 }
 
+/// The properties of one code. The methods of [`Code`] explain the fields.
+struct Row {
+    bit: u8,
+    name: &'static str,
+    says: &'static str,
+    severity: Severity,
+    patience: Patience,
+    follows_from: &'static [Code],
+}
+
+fn warning(bit: u8, name: &'static str, says: &'static str) -> Row {
+    let patience = Patience { raise_ms: 0, clear_ms: 0 };
+    Row { bit, name, says, severity: Severity::Warning, patience, follows_from: &[] }
+}
+
+fn critical(bit: u8, name: &'static str, says: &'static str) -> Row {
+    Row { severity: Severity::Critical, ..warning(bit, name, says) }
+}
+
+impl Row {
+    fn patience_ms(self, raise_ms: u64, clear_ms: u64) -> Self {
+        Self { patience: Patience { raise_ms, clear_ms }, ..self }
+    }
+
+    fn causes(self, follows_from: &'static [Code]) -> Self {
+        Self { follows_from, ..self }
+    }
+}
+
 impl Code {
+    #[expect(clippy::too_many_lines, reason = "a table, and a match so that no code lacks its row")]
+    fn row(self) -> Row {
+        match self {
+            Self::Removed => critical(0, "removed", "was removed from the cluster and cannot come back"),
+            // Who comes back is heard once or twice before it is sure.
+            Self::Twin => critical(1, "twin", "runs twice: two machines have a copy of its data").patience_ms(0, 2_000),
+            Self::Recovering => {
+                critical(2, "recovering", "lost data that it had confirmed, and gets it back from the others")
+                    .causes(&[Self::CorruptRecord])
+            }
+            Self::FilesGone => critical(3, "files_gone", "lost its files: they were removed or renamed while it runs"),
+            Self::DiskFull => critical(4, "disk_full", "has no room for new data").causes(&[Self::DiskForecast]),
+            Self::IndexFailed => critical(5, "index_failed", "cannot update its index").causes(&[Self::FilesGone]),
+            // A node that starts has not heard the others yet; a change of voters or owners takes a moment.
+            Self::NoQuorum => {
+                critical(6, "no_quorum", "refuses some requests: too few machines with their data are up")
+                    .patience_ms(1_000, 2_000)
+                    .causes(&[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken])
+            }
+            // A node that starts has not heard the others yet; a change of voters or owners takes a moment.
+            Self::NoControl => critical(7, "no_control", "cannot change settings: too few machines are up")
+                .patience_ms(1_000, 2_000)
+                .causes(&[Self::MemberDown, Self::Recovering]),
+            // Who comes back is heard once or twice before it is sure.
+            Self::CrashLoop => warning(8, "crash_loop", "fails at every start").patience_ms(0, 2_000),
+            // Who comes back is heard once or twice before it is sure.
+            Self::MemberVanished => warning(9, "member_vanished", "fell silent without a word")
+                .patience_ms(0, 2_000)
+                .causes(&[Self::MemberFlaps]),
+            // Who comes back is heard once or twice before it is sure.
+            Self::MemberDown => warning(10, "member_down", "is down").patience_ms(0, 2_000).causes(&[
+                Self::CrashLoop,
+                Self::MemberVanished,
+                Self::MemberFlaps,
+            ]),
+            // One burst of connections is none; it is met again and again where it is one.
+            Self::FilesUsedUp => {
+                critical(11, "files_used_up", "can open no more files or connections").patience_ms(2_000, 30_000)
+            }
+            // Judged over a minute.
+            Self::ThreadsUsedUp => critical(32, "threads_used_up", "gets no more threads from the system"),
+            Self::MemoryShort => warning(34, "memory_short", "is short of memory").patience_ms(0, 30_000),
+            // A moment's load is none. Who waits for memory runs late.
+            Self::Starved => warning(12, "starved", "gets too little processor time")
+                .patience_ms(5_000, 30_000)
+                .causes(&[Self::MemoryShort]),
+            // Counted over a minute.
+            Self::AccessRefused => {
+                warning(13, "access_refused", "refuses many requests for their token").patience_ms(0, 10_000)
+            }
+            // Counted over a minute.
+            Self::RequestsRefused => {
+                warning(28, "requests_refused", "refuses much of what devices ask").patience_ms(0, 10_000).causes(&[
+                    Self::FilesGone,
+                    Self::DiskFull,
+                    Self::IndexFailed,
+                    Self::NoQuorum,
+                    Self::NoControl,
+                    Self::Recovering,
+                    Self::IndexBehind,
+                    Self::ThreadsUsedUp,
+                    Self::MemoryShort,
+                    Self::Starved,
+                ])
+            }
+            // Found by a request now and then: it stands until nobody has met it for long.
+            Self::CorruptRecord => critical(14, "corrupt_record", "found stored data that it cannot read")
+                .patience_ms(0, 600_000)
+                .causes(&[Self::FilesGone]),
+            Self::QuorumAtRisk => warning(15, "quorum_at_risk", "would refuse some requests after one more failure")
+                .patience_ms(1_500, 3_000)
+                .causes(&[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken]),
+            Self::VoterLost => warning(16, "voter_lost", "lacks a machine that decides on settings")
+                .patience_ms(1_500, 3_000)
+                .causes(&[Self::MemberDown, Self::Recovering]),
+            Self::DiskForecast => {
+                warning(17, "disk_forecast", "will have no room for new data soon").patience_ms(120_000, 600_000)
+            }
+            Self::SlowDisk => warning(18, "slow_disk", "has a slow disk").patience_ms(10_000, 60_000).causes(&[
+                Self::ThreadsUsedUp,
+                Self::MemoryShort,
+                Self::Starved,
+            ]),
+            Self::IndexSlow => warning(19, "index_slow", "is held up by its index").patience_ms(0, 5_000).causes(&[
+                Self::IndexFailed,
+                Self::DiskFull,
+                Self::SlowDisk,
+            ]),
+            Self::IndexBehind => warning(20, "index_behind", "gets writes faster than it can index them")
+                .patience_ms(2_000, 10_000)
+                .causes(&[Self::IndexFailed, Self::DiskFull, Self::SlowDisk]),
+            Self::TransferStuck => warning(21, "transfer_stuck", "waits for data that does not come")
+                .patience_ms(0, 10_000)
+                .causes(&[Self::MemberDown, Self::DiskFull, Self::SlowDisk]),
+            Self::HandoffPaused => warning(22, "handoff_paused", "has the copying of data paused"),
+            // A jump is one at once; whether clocks differ is judged by who finds it.
+            Self::ClockSkew => {
+                warning(23, "clock_skew", "has a wrong clock, or one that was set").patience_ms(0, 15_000)
+            }
+            // A connection that broke is made anew within a second or two.
+            Self::LinkBroken => {
+                warning(24, "link_broken", "is up, and another machine cannot reach it").patience_ms(5_000, 5_000)
+            }
+            // Counted over a minute: it comes and goes with that.
+            Self::LinkFlaps => warning(31, "link_flaps", "loses its connections again and again")
+                .patience_ms(0, 10_000)
+                .causes(&[Self::MemberFlaps]),
+            Self::LinkSlow => warning(30, "link_slow", "has a slow connection").patience_ms(5_000, 15_000).causes(&[
+                Self::ThreadsUsedUp,
+                Self::MemoryShort,
+                Self::Starved,
+            ]),
+            // Counted over a minute: it comes and goes with that.
+            Self::MemberFlaps => warning(25, "member_flaps", "answers only now and then")
+                .patience_ms(0, 10_000)
+                .causes(&[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]),
+            Self::ConfigRefused => warning(29, "config_refused", "did not accept its last configuration"),
+            // Whoever updates it starts it anew in a moment.
+            Self::ProgramReplaced => {
+                warning(33, "program_replaced", "runs a program whose file was replaced or removed")
+                    .patience_ms(10_000, 0)
+            }
+            Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
+            Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
+            // Counted now and then: a storm is over when there was none for a minute.
+            Self::LogDropped => warning(27, "log_dropped", "drops lines of its log")
+                .patience_ms(0, 60_000)
+                .causes(&[Self::DiskFull, Self::SlowDisk]),
+        }
+    }
+
     /// The name for programs.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Removed => "removed",
-            Self::Twin => "twin",
-            Self::Recovering => "recovering",
-            Self::FilesGone => "files_gone",
-            Self::DiskFull => "disk_full",
-            Self::IndexFailed => "index_failed",
-            Self::NoQuorum => "no_quorum",
-            Self::NoControl => "no_control",
-            Self::CrashLoop => "crash_loop",
-            Self::MemberVanished => "member_vanished",
-            Self::MemberDown => "member_down",
-            Self::FilesUsedUp => "files_used_up",
-            Self::ThreadsUsedUp => "threads_used_up",
-            Self::MemoryShort => "memory_short",
-            Self::Starved => "starved",
-            Self::AccessRefused => "access_refused",
-            Self::RequestsRefused => "requests_refused",
-            Self::CorruptRecord => "corrupt_record",
-            Self::QuorumAtRisk => "quorum_at_risk",
-            Self::VoterLost => "voter_lost",
-            Self::DiskForecast => "disk_forecast",
-            Self::SlowDisk => "slow_disk",
-            Self::IndexSlow => "index_slow",
-            Self::IndexBehind => "index_behind",
-            Self::TransferStuck => "transfer_stuck",
-            Self::HandoffPaused => "handoff_paused",
-            Self::ClockSkew => "clock_skew",
-            Self::LinkBroken => "link_broken",
-            Self::LinkFlaps => "link_flaps",
-            Self::LinkSlow => "link_slow",
-            Self::MemberFlaps => "member_flaps",
-            Self::ConfigRefused => "config_refused",
-            Self::ProgramReplaced => "program_replaced",
-            Self::CertificateEnds => "certificate_ends",
-            Self::BackupFailed => "backup_failed",
-            Self::UpdateFailed => "update_failed",
-            Self::LogDropped => "log_dropped",
-        }
+        self.row().name
     }
 
     /// What it says of the node that it is about, behind the node's name.
     #[must_use]
     pub fn says(self) -> &'static str {
-        match self {
-            Self::Removed => "was removed from the cluster and cannot come back",
-            Self::Twin => "runs twice: two machines have a copy of its data",
-            Self::Recovering => "lost data that it had confirmed, and gets it back from the others",
-            Self::FilesGone => "lost its files: they were removed or renamed while it runs",
-            Self::DiskFull => "has no room for new data",
-            Self::IndexFailed => "cannot update its index",
-            Self::NoQuorum => "refuses some requests: too few machines with their data are up",
-            Self::NoControl => "cannot change settings: too few machines are up",
-            Self::CrashLoop => "fails at every start",
-            Self::MemberVanished => "fell silent without a word",
-            Self::MemberDown => "is down",
-            Self::FilesUsedUp => "can open no more files or connections",
-            Self::ThreadsUsedUp => "gets no more threads from the system",
-            Self::MemoryShort => "is short of memory",
-            Self::Starved => "gets too little processor time",
-            Self::AccessRefused => "refuses many requests for their token",
-            Self::RequestsRefused => "refuses much of what devices ask",
-            Self::CorruptRecord => "found stored data that it cannot read",
-            Self::QuorumAtRisk => "would refuse some requests after one more failure",
-            Self::VoterLost => "lacks a machine that decides on settings",
-            Self::DiskForecast => "will have no room for new data soon",
-            Self::SlowDisk => "has a slow disk",
-            Self::IndexSlow => "is held up by its index",
-            Self::IndexBehind => "gets writes faster than it can index them",
-            Self::TransferStuck => "waits for data that does not come",
-            Self::HandoffPaused => "has the copying of data paused",
-            Self::ClockSkew => "has a wrong clock, or one that was set",
-            Self::LinkBroken => "is up, and another machine cannot reach it",
-            Self::LinkFlaps => "loses its connections again and again",
-            Self::LinkSlow => "has a slow connection",
-            Self::MemberFlaps => "answers only now and then",
-            Self::ConfigRefused => "did not accept its last configuration",
-            Self::ProgramReplaced => "runs a program whose file was replaced or removed",
-            Self::CertificateEnds => "has a certificate that ends soon",
-            Self::BackupFailed => "could not make its backup",
-            Self::UpdateFailed => "went back to its old release",
-            Self::LogDropped => "drops lines of its log",
-        }
+        self.row().says
     }
 
     /// It in one sentence without a full stop, of the machine with this name or of all together.
@@ -270,192 +355,25 @@ impl Code {
 
     /// In a [`CodeSet`]: a new code takes the next number, and no number is used again.
     fn bit(self) -> u64 {
-        let number = match self {
-            Self::Removed => 0,
-            Self::Twin => 1,
-            Self::Recovering => 2,
-            Self::FilesGone => 3,
-            Self::DiskFull => 4,
-            Self::IndexFailed => 5,
-            Self::NoQuorum => 6,
-            Self::NoControl => 7,
-            Self::CrashLoop => 8,
-            Self::MemberVanished => 9,
-            Self::MemberDown => 10,
-            Self::FilesUsedUp => 11,
-            Self::Starved => 12,
-            Self::AccessRefused => 13,
-            Self::CorruptRecord => 14,
-            Self::QuorumAtRisk => 15,
-            Self::VoterLost => 16,
-            Self::DiskForecast => 17,
-            Self::SlowDisk => 18,
-            Self::IndexSlow => 19,
-            Self::IndexBehind => 20,
-            Self::TransferStuck => 21,
-            Self::HandoffPaused => 22,
-            Self::ClockSkew => 23,
-            Self::LinkBroken => 24,
-            Self::MemberFlaps => 25,
-            Self::CertificateEnds => 26,
-            Self::LogDropped => 27,
-            Self::RequestsRefused => 28,
-            Self::ConfigRefused => 29,
-            Self::LinkSlow => 30,
-            Self::LinkFlaps => 31,
-            Self::ThreadsUsedUp => 32,
-            Self::ProgramReplaced => 33,
-            Self::MemoryShort => 34,
-            Self::BackupFailed => 35,
-            Self::UpdateFailed => 36,
-        };
-        1 << number
+        1 << self.row().bit
     }
 
     /// How bad it is.
     #[must_use]
     pub fn severity(self) -> Severity {
-        match self {
-            Self::Removed
-            | Self::Twin
-            | Self::Recovering
-            | Self::FilesGone
-            | Self::DiskFull
-            | Self::IndexFailed
-            | Self::NoQuorum
-            | Self::NoControl
-            | Self::FilesUsedUp
-            | Self::ThreadsUsedUp
-            | Self::CorruptRecord => Severity::Critical,
-            Self::CrashLoop
-            | Self::MemberVanished
-            | Self::MemberDown
-            | Self::MemoryShort
-            | Self::Starved
-            | Self::AccessRefused
-            | Self::RequestsRefused
-            | Self::QuorumAtRisk
-            | Self::VoterLost
-            | Self::DiskForecast
-            | Self::SlowDisk
-            | Self::IndexSlow
-            | Self::IndexBehind
-            | Self::TransferStuck
-            | Self::HandoffPaused
-            | Self::ClockSkew
-            | Self::LinkBroken
-            | Self::LinkFlaps
-            | Self::LinkSlow
-            | Self::MemberFlaps
-            | Self::ConfigRefused
-            | Self::ProgramReplaced
-            | Self::CertificateEnds
-            | Self::BackupFailed
-            | Self::UpdateFailed
-            | Self::LogDropped => Severity::Warning,
-        }
+        self.row().severity
     }
 
     /// What was judged patiently before it is found is raised at once, and what is no matter of degree is over at once.
     #[must_use]
     pub fn patience(self) -> Patience {
-        let (raise_ms, clear_ms) = match self {
-            Self::Removed
-            | Self::Recovering
-            | Self::FilesGone
-            | Self::DiskFull
-            | Self::IndexFailed
-            | Self::HandoffPaused
-            | Self::ConfigRefused
-            | Self::BackupFailed
-            | Self::UpdateFailed
-            | Self::CertificateEnds => (0, 0),
-            // Whoever updates it starts it anew in a moment.
-            Self::ProgramReplaced => (10_000, 0),
-            // Who comes back is heard once or twice before it is sure.
-            Self::Twin | Self::CrashLoop | Self::MemberVanished | Self::MemberDown => (0, 2_000),
-            // A node that starts has not heard the others yet; a change of voters or owners takes a moment.
-            Self::NoQuorum | Self::NoControl => (1_000, 2_000),
-            Self::QuorumAtRisk | Self::VoterLost => (1_500, 3_000),
-            // One burst of connections is none; it is met again and again where it is one.
-            Self::FilesUsedUp => (2_000, 30_000),
-            // Judged over a minute.
-            Self::ThreadsUsedUp => (0, 0),
-            // Counted over a minute.
-            Self::AccessRefused | Self::RequestsRefused => (0, 10_000),
-            // A moment's load is none.
-            Self::Starved => (5_000, 30_000),
-            Self::MemoryShort => (0, 30_000),
-            // Found by a request now and then: it stands until nobody has met it for long.
-            Self::CorruptRecord => (0, 600_000),
-            Self::DiskForecast => (120_000, 600_000),
-            Self::SlowDisk => (10_000, 60_000),
-            Self::IndexSlow => (0, 5_000),
-            Self::IndexBehind => (2_000, 10_000),
-            Self::TransferStuck => (0, 10_000),
-            // A jump is one at once; whether clocks differ is judged by who finds it.
-            Self::ClockSkew => (0, 15_000),
-            // Counted over a minute: it comes and goes with that.
-            Self::MemberFlaps | Self::LinkFlaps => (0, 10_000),
-            // A connection that broke is made anew within a second or two.
-            Self::LinkBroken => (5_000, 5_000),
-            Self::LinkSlow => (5_000, 15_000),
-            // Counted now and then: a storm is over when there was none for a minute.
-            Self::LogDropped => (0, 60_000),
-        };
-        Patience { raise_ms, clear_ms }
+        self.row().patience
     }
 
     /// What it may follow from, the likeliest first.
     #[must_use]
     pub fn follows_from(self) -> &'static [Self] {
-        match self {
-            Self::Removed
-            | Self::Twin
-            | Self::FilesGone
-            | Self::FilesUsedUp
-            | Self::ThreadsUsedUp
-            | Self::MemoryShort
-            | Self::AccessRefused
-            | Self::CrashLoop
-            | Self::HandoffPaused
-            | Self::ClockSkew
-            | Self::LinkBroken
-            | Self::ConfigRefused
-            | Self::ProgramReplaced
-            | Self::BackupFailed
-            | Self::UpdateFailed
-            | Self::CertificateEnds => &[],
-            Self::LinkFlaps => &[Self::MemberFlaps],
-            // Who waits for memory runs late.
-            Self::Starved => &[Self::MemoryShort],
-            Self::SlowDisk | Self::MemberFlaps | Self::LinkSlow => {
-                &[Self::ThreadsUsedUp, Self::MemoryShort, Self::Starved]
-            }
-            Self::RequestsRefused => &[
-                Self::FilesGone,
-                Self::DiskFull,
-                Self::IndexFailed,
-                Self::NoQuorum,
-                Self::NoControl,
-                Self::Recovering,
-                Self::IndexBehind,
-                Self::ThreadsUsedUp,
-                Self::MemoryShort,
-                Self::Starved,
-            ],
-            Self::Recovering => &[Self::CorruptRecord],
-            Self::IndexFailed | Self::CorruptRecord => &[Self::FilesGone],
-            Self::DiskFull => &[Self::DiskForecast],
-            Self::DiskForecast => &[],
-            Self::LogDropped => &[Self::DiskFull, Self::SlowDisk],
-            Self::MemberVanished => &[Self::MemberFlaps],
-            Self::MemberDown => &[Self::CrashLoop, Self::MemberVanished, Self::MemberFlaps],
-            Self::NoQuorum | Self::QuorumAtRisk => &[Self::MemberDown, Self::Recovering, Self::Twin, Self::LinkBroken],
-            Self::NoControl | Self::VoterLost => &[Self::MemberDown, Self::Recovering],
-            Self::IndexSlow | Self::IndexBehind => &[Self::IndexFailed, Self::DiskFull, Self::SlowDisk],
-            Self::TransferStuck => &[Self::MemberDown, Self::DiskFull, Self::SlowDisk],
-        }
+        self.row().follows_from
     }
 }
 
