@@ -100,7 +100,6 @@ pub fn full(bytes: impl Into<Bytes>) -> RequestBody {
 
 /// An answer with its head read.
 pub struct Answer {
-    /// The head.
     pub head: hyper::http::response::Parts,
     body: Incoming,
 }

@@ -9,7 +9,6 @@ use crate::base::exit::Exit;
 /// A command's end that is not success: a status for scripts and sentences for people.
 #[derive(Debug)]
 pub struct Failure {
-    /// The exit status.
     pub exit: Exit,
     /// What happened, whether anything changed, what to do. Empty where all is said already.
     pub message: String,

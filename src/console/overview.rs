@@ -116,7 +116,6 @@ struct FirstSteps {
     /// The first bucket.
     bucket: Option<String>,
     has_token: bool,
-    /// Something is stored.
     has_data: bool,
     machines: usize,
     /// A command that writes a value, once there are a bucket and a token.

@@ -318,12 +318,6 @@ impl Page {
         !self.user.is_empty()
     }
 
-    /// Whether the visitor may see data.
-    #[must_use]
-    pub fn reads_data(&self) -> bool {
-        self.caller.may(Need::ReadData)
-    }
-
     /// Whether the visitor may change data.
     #[must_use]
     pub fn writes_data(&self) -> bool {

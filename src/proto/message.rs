@@ -281,7 +281,6 @@ pub enum Response {
 pub struct ResponseFrame {
     /// How far this node's view has come.
     pub view: u64,
-    /// Its steady clock.
     pub steady_ms: u64,
     /// How far its journals are durable; none where it is in doubt about them.
     pub standing: Option<DurablePositions>,

@@ -19,7 +19,6 @@ pub enum Operation {
 pub struct Arrival {
     /// When, since the run began.
     pub due: Duration,
-    /// What.
     pub operation: Operation,
     /// Which device, below the number of devices.
     pub device: u64,

@@ -44,7 +44,6 @@ pub struct Editor {
     /// Of a new key, as typed; none where the key is known.
     pub key: Option<String>,
     pub text: String,
-    /// `Content-Type`.
     pub content_type: String,
     /// Lifetime from the saving on, as typed; empty for what the bucket says.
     pub ttl: String,

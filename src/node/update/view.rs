@@ -53,7 +53,6 @@ pub struct MachineView {
     pub away_ms: Option<u64>,
     /// Requests that it answered with an error since.
     pub failed_requests: Option<u64>,
-    /// Why it failed.
     pub reason: Option<String>,
 }
 

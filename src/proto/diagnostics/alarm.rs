@@ -58,7 +58,6 @@ impl Serialize for Subject {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     pub code: Code,
-    /// About what.
     pub subject: Subject,
 }
 
@@ -92,7 +91,6 @@ pub struct Alarm {
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
-    /// About what.
     pub subject: Subject,
     /// The node, where it is about one.
     pub node: Option<NodeId>,

@@ -38,7 +38,6 @@ pub enum DiagnosisRequest {
     SetLevel {
         target: String,
         level: Level,
-        /// For how long.
         for_ms: u64,
     },
     /// What is wrong, as you see it.

@@ -89,7 +89,6 @@ pub struct RescueHandover {
     pub since_ms: u64,
     /// When a worker is tried again.
     pub next_ms: u64,
-    /// The last one.
     pub last: Option<LastEnd>,
 }
 

@@ -24,7 +24,6 @@ pub struct Block {
     /// A bit for each level that is in it.
     pub levels: u8,
     pub stamp_min: u64,
-    /// The latest one.
     pub stamp_max: u64,
     /// The marks of all lines.
     pub marks: u128,

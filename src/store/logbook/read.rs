@@ -39,7 +39,6 @@ pub struct Want {
     pub level_max: u8,
     /// Bits that a line must all have.
     pub marks: u128,
-    /// Lines at most.
     pub lines_max: usize,
     /// Bytes at most; one line is given in any case.
     pub bytes_max: usize,

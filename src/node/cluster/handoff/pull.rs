@@ -71,7 +71,6 @@ impl Pulling {
 /// When objects were read that another node sends.
 #[derive(Clone, Copy)]
 struct Read {
-    /// Its steady clock.
     steady_ms: u64,
     /// Its floor of the slot.
     floor: u64,

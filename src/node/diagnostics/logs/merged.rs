@@ -36,7 +36,6 @@ pub struct LogQuery {
     pub after: Option<Key>,
     /// Only before this one: the newest of them come into a page.
     pub before: Option<Key>,
-    /// Lines at most.
     pub lines_max: usize,
 }
 

@@ -83,7 +83,6 @@ pub struct BucketHead {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     pub lines: u64,
-    /// SHA-256 of them.
     pub sha256: String,
 }
 

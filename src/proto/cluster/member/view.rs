@@ -77,12 +77,10 @@ pub enum MayReturn {
     Restarts,
     /// It was there so many milliseconds ago.
     WasThere {
-        /// Milliseconds.
         ago_ms: u64,
     },
     /// The observer has not heard it at all, and looks for so many milliseconds only.
     TooEarly {
-        /// Milliseconds.
         watched_ms: u64,
     },
 }
