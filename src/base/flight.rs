@@ -38,7 +38,7 @@ const VERSION: u8 = 1;
 /// See [`codec::seal`].
 const CONTEXT: &[u8] = b"flight deck";
 
-/// Permits of the words.
+/// Offsets of the shared words.
 mod word {
     pub const MAGIC: usize = 0;
     pub const STAGE: usize = 1;

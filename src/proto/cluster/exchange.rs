@@ -187,7 +187,7 @@ enum Step {
 /// What a comparison that came to its end has found and done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Ended {
-    /// Permits that differed both times.
+    /// Keys that differed both times.
     pub differing: usize,
     /// Objects that changed something here.
     pub brought: usize,
@@ -373,7 +373,7 @@ impl<P: Clone + Ord> Compare<P> {
         }
     }
 
-    /// Permits that differ as far as was seen, in their order.
+    /// Keys that differ as far as was seen, in their order.
     pub fn suspects(&self) -> impl Iterator<Item = (&P, &Pair)> {
         self.suspects.iter()
     }

@@ -64,7 +64,7 @@ impl<P: Ord + Copy> Flood<P> {
         Verdict::Dropped
     }
 
-    /// Permits that have been quiet for a while, each with what was dropped there and was not told.
+    /// Call sites that have been quiet for a while, each with what was dropped there and was not told.
     pub fn handle_timeout(&mut self, now_ms: u64) -> Vec<(P, u64)> {
         let mut told = Vec::new();
         for (place, bucket) in &mut self.places {

@@ -24,7 +24,7 @@ use crate::proto::kv::object::Stamp;
 use crate::proto::message::{Request, Response, Why, WireKey};
 use crate::store::partition::{Decision, StoreError};
 
-/// Permits with the fingerprints of what is there.
+/// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
 
 enum PurgeAnswer {

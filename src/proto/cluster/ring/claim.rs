@@ -21,7 +21,7 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// Permits that are claimed as one, because most buckets keep three replicas: moving a node among them moves no data.
+/// List positions that are claimed as one, because most buckets keep three replicas: moving a node among them moves no data.
 const FIRST: usize = 3;
 
 /// What a membership costs that was not there before.

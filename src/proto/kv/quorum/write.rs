@@ -54,7 +54,7 @@ pub enum Effect {
         /// Which minting this is: comes back with the answer.
         round: u32,
     },
-    /// NewVersion it again above this stamp, and call [`Write::resend`]; or say [`Input::Refused`] for this node.
+    /// Mint the write again above this stamp, and call [`Write::resend`]; or say [`Input::Refused`] for this node.
     Remint {
         /// The highest stamp that enough owners have named.
         above: Stamp,
