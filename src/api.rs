@@ -1,5 +1,5 @@
-//! The JSON API, for devices and programs. A handler parses the request, calls one method of `Node` and writes the answer. Who
-//! may call what is checked once, in front (`http::gate`), by the rows of [`routes`].
+//! The JSON API serves devices and programs. A handler parses the request, calls one method of `Node` and writes the
+//! response. `http::gate` checks access before any handler runs, using the rows of [`routes`].
 
 pub mod admin;
 pub mod audit;

@@ -1,4 +1,5 @@
-//! Wiring: which command runs in which process; for a node: open, bind, start, serve, and stop in reverse order.
+//! The top floor turns a command line into a process. For a node it opens the data, binds the ports, starts the
+//! background tasks and serves. It stops them in reverse order.
 
 use std::ffi::OsString;
 use std::io;

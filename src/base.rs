@@ -1,4 +1,5 @@
-//! Floor 0: ids, limits, time as an input, codecs, randomness, redaction, sharing. Knows nothing of the product above it.
+//! The lowest floor provides ids, limits, clocks, codecs, randomness and redaction. It depends on no other part of the
+//! product.
 
 pub mod backoff;
 pub mod busy;

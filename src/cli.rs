@@ -1,4 +1,4 @@
-//! The commands, for people at a terminal. One file per family of commands; [`client`] talks to a node, [`output`] to the
+//! The command line has one file for each family of commands. [`client`] talks to a node, and [`output`] writes to the
 //! terminal.
 
 use std::path::PathBuf;

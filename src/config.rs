@@ -1,5 +1,6 @@
-//! The configuration of a node: built-in default, then `ringfort.toml`, then `RINGFORT_*`, then flags. Each value
-//! remembers where it came from; a key nobody knows is an error with its line and the nearest one that is known.
+//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` and flags. Each source overrides the
+//! ones before it, and each value records its source. An unknown key is an error that names its line and the nearest
+//! known key.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

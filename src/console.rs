@@ -1,5 +1,5 @@
-//! The web console: pages rendered on the server, made live by a little script. A handler parses the request, calls `Node` and
-//! renders the answer; it holds no business logic. One page = one handler file = one template.
+//! The web console renders its pages on the server, and a small script keeps them live. A handler parses the request,
+//! calls `Node` and renders the result. It holds no business logic. Each page has one handler file and one template.
 
 use std::sync::Arc;
 

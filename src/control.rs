@@ -1,5 +1,5 @@
-//! A Raft group orders the commands of `proto::control`; a single node is a group of one. The trait is what
-//! the floors above see.
+//! The control group uses Raft to order the commands of `proto::control`. A single node is a group of one.
+//! [`consensus`] defines the interface for the floors above, and [`group`] implements it.
 
 pub mod consensus;
 pub mod group;

@@ -1,5 +1,5 @@
-//! The HTTP server: listeners and connections, who is calling and whether that is enough, the table of routes, bodies and
-//! answers within limits. What it serves is on the floor above: `api` for devices and programs, `console` for browsers.
+//! The HTTP server owns listeners, connections, the route table and the access check. It enforces the limits on bodies
+//! and responses. The handlers live one floor up: `api` for devices and programs, `console` for browsers.
 
 pub mod admission;
 pub mod answer;

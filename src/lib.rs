@@ -1,5 +1,7 @@
-//! Ringfort: a store for devices in one static binary. The map of the house is ARCHITECTURE.md; floors import only
-//! downward, which `tests/it/tidy.rs` holds.
+//! Ringfort is a replicated key-value store for devices, in one static binary.
+//!
+//! Start with ARCHITECTURE.md. The modules form layers, called *floors*. A floor imports only from the floors below it,
+//! and `tests/it/tidy.rs` checks that.
 
 mod allocator;
 pub mod api;

@@ -1,5 +1,4 @@
-//! Floor 2: the network below the faces: how nodes speak with each other, and how names become addresses. The only floor
-//! that opens peer sockets.
+//! The network floor connects nodes to each other and resolves names. No other floor opens sockets to peers.
 
 pub mod call;
 pub mod half_open;

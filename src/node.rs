@@ -1,5 +1,5 @@
-//! The async layer: [`Node`] runs the decision code of `proto` with real disks, clocks and connections. The API, the console
-//! and the commands call its methods and get plain values.
+//! [`Node`] drives the pure cores of `proto` with real disks, clocks and connections. The API and the console call its
+//! methods and get plain values.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64};

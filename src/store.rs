@@ -1,4 +1,4 @@
-//! Floor 2: the only data files. The journal is the truth, the index follows it.
+//! The storage floor owns the data files. The journal is the source of truth, and the index follows it.
 
 pub mod clock;
 pub mod crashes;

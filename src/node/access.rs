@@ -1,5 +1,6 @@
-//! Who may do what: callers, tokens and users. API tokens are 256 random bits kept as SHA-256, passwords argon2id. What a
-//! scope opens is decided in `proto::access::scope` alone; how people sign in is [`crate::node::access::session`].
+//! Access control identifies callers and manages tokens and users. An API token has 256 random bits and is stored as
+//! its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope` alone decides what a scope allows.
+//! [`crate::node::access::session`] signs people in.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The machines and who owns what: membership, joining, the ring, handoff, repair, durability, what survives a loss.
+//! The cluster drivers run membership, joining, ring changes, handoff, repair and the durability check.
+//! `proto::cluster` makes their decisions.
 
 pub mod announce;
 pub(in crate::node) mod clock;

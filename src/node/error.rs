@@ -1,4 +1,5 @@
-//! Why the door refuses. Variants by what the caller can do; each sentence says whether anything changed.
+//! [`NodeError`] says why a node refuses a request. Its variants follow what the caller can do next. Each message says
+//! whether anything changed.
 
 use std::time::Duration;
 

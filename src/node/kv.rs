@@ -1,5 +1,5 @@
-//! Values and buckets: requests from devices, the coordinator that asks the owners of a key, the replica that answers it,
-//! lists, files in and out, backups.
+//! The key-value service stores values in buckets. `requests` takes reads and writes, the `coordinator` asks the owners
+//! of a key, and `replica` answers as an owner. Lists, imports, exports and backups build on them.
 
 pub mod admission;
 pub mod backup;

@@ -1,5 +1,5 @@
-//! From a data directory to an open door: identity, control state, store. A new directory becomes a cluster of one; a birth
-//! that was interrupted goes on.
+//! Opens a node from its data directory: identity, control state and store. A new directory becomes a cluster of one.
+//! An interrupted first start resumes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

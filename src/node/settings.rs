@@ -1,6 +1,5 @@
-//! The configuration as people see it, and the way to have it read anew. Whoever wired this node up reads it; here are
-//! only plain values and the wish. No key of the configuration holds a secret, only paths of files that do, so that all of
-//! it can be shown.
+//! Shows the configuration and passes reload requests to `app`, which reads the files. All values can be shown, because
+//! a key holds at most the path of a secret.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

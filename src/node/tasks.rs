@@ -1,5 +1,5 @@
-//! Tasks and programs on a node: the requests of operators and workers, and their way to the scheduler. [`crate::proto::tasks`]
-//! explains the words and makes the decisions.
+//! The task service passes requests of operators and workers to the scheduler. [`crate::proto::tasks`] defines the
+//! terms and makes the decisions.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! The update to another release: what arrives, from whoever brings it, and what an operator orders. What each machine does for
-//! it is [`keeper`], what the whole cluster has agreed on `proto::control::update`.
+//! The update service accepts release files and the orders of operators. [`keeper`] does this machine's part of a
+//! rollout. `proto::control::update` holds the state that the cluster agreed on.
 
 use std::fs::File;
 use std::io::Write;

@@ -1,9 +1,8 @@
-//! Named, counted, measured tasks: the only place of this floor and above that spawns. A panic in one is logged with its
-//! name and harms no other. What has to run as long as the node does is kept ([`keep`]): it is begun again after a panic,
-//! and where that does not help, or cannot be done ([`vital`]), the process ends with a word, and its supervisor begins all
-//! of it anew.
+//! Spawns named, counted and measured tasks. No other code on this floor or above spawns. A panic is logged with the
+//! task's name and harms no other task.
 //!
-//! `base::tasks` has what is known of all of them.
+//! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot restart ([`vital`]),
+//! the process exits with a message and the supervisor restarts it. `base::tasks` holds the statistics.
 
 use std::future::Future;
 use std::io;

@@ -1,4 +1,4 @@
-//! Decisions about who gets in: scopes, rights, passwords, throttling, certificates, the audit.
+//! The access rules cover scopes, rights, passwords, throttling, certificates and the audit log.
 
 pub mod audit;
 pub mod certificate;

@@ -1,4 +1,5 @@
-//! Decisions about machines: membership, the ring and its transitions, handoff, comparison of copies, purging of tombstones.
+//! The cluster cores decide on membership, ring transitions, handoff, anti-entropy and the purge of tombstones.
+//! `node::cluster` drives them.
 
 pub mod clock;
 pub mod durability;

@@ -1,8 +1,8 @@
-//! The replicated state machine of the control plane: command in, state out. Holds what must be the same everywhere: the
-//! cluster's identity, its nodes and who owns what, buckets, tokens, users and their sessions, and the audit of changes. Who
-//! orders the commands is the business of the floor `control`.
+//! The control state is the replicated state machine of the cluster. It holds everything that must be equal on all
+//! nodes: the cluster's identity, members, layout, buckets, tokens, users, sessions, tasks and the audit log. The floor
+//! `control` orders its commands.
 //!
-//! A command is checked when it is applied, not when it is sent, so that every node comes to the same answer.
+//! The state validates a command when applying it, so every node reaches the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Decisions about what operators are told: alarms, events, the timeline, crash reports, log lines.
+//! The diagnostic cores turn observations into alarms, events, timeline entries, crash reports and log records.
+//! `node::diagnostics` drives them.
 
 pub mod agree;
 pub mod alarm;

@@ -1,4 +1,5 @@
-//! Decisions about values: keys, buckets, merging of concurrent writes, quorums, rows of lists and imports.
+//! The key-value cores define keys, buckets and objects. They merge concurrent writes, decide quorums and merge the
+//! rows of lists. `node::kv` drives them.
 
 pub mod backup;
 pub mod bucket;

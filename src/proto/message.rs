@@ -1,8 +1,9 @@
-//! Every word that nodes say to each other about data. Who carries them is the floor `net`; what they lead to, `node`.
+//! The peer protocol defines the requests, responses and notices about data. `net` carries them, and `node` acts on
+//! them.
 //!
-//! Each question carries the slot's epoch in its sender's view, how far that view has come (the index of the control log
-//! that it was read at), the sender's steady clock, by which remembered operations are rebased, and how much time is left.
-//! An answer carries the last two of its own node. A version byte and a checksum are around each.
+//! A request carries the partition's epoch, the control log index of the sender's view, the sender's steady clock and
+//! the time left. The receiver uses the clock to rebase remembered operations. A response carries the index and the
+//! clock of its own node. A version byte and a checksum wrap every message.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! Switches that break one rule each, to show that the simulator notices. In the product they are constants, and nothing
-//! of them is left; only the simulator's crate is built with the feature `mutants`.
+//! Each mutant breaks one rule, to prove that the simulator notices. Only the simulator's crate has the feature
+//! `mutants`. In the product the switches are constants and compile away.
 
 /// One rule, broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

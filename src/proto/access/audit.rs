@@ -1,15 +1,15 @@
-//! Who changed what: entries in the order of the changes, each chained to the one before by its hash, so that a changed
-//! or missing entry is noticed by whoever kept any later hash. A pure part of the control state; words and time are
-//! given.
+//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so any later hash
+//! reveals a changed or missing entry. The log is part of the control state. The caller supplies text and time.
 //!
-//! There are two chains of one form, each numbered, hashed and bounded by itself: all changes, and among them those of
-//! who gets in. So a flood of changes that many may make pushes out none of those that few may make. What a chain does
-//! not keep any more is exactly what comes up to its anchor: from there on nothing is missing.
+//! Two chains share this form: one has all changes, the other only changes of access. Each has its own numbers, hashes
+//! and bound, so a flood of ordinary changes cannot push out the privileged ones. A chain drops exactly the entries up
+//! to its anchor and is complete after it.
 //!
 //! ```text
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
-//! Numbers are little-endian; each text goes behind its length in 8 bytes; no address is an empty text.
+//!
+//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text.
 
 use core::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! What people want to know of a certificate (X.509, RFC 5280): for whom it is, by whom, and how long. Reads only; whether
-//! a signature is right is for TLS to say.
+//! Reads the subject, issuer and validity of a certificate (X.509, RFC 5280). TLS verifies the signatures.
 
 use core::net::{IpAddr, Ipv6Addr};
 

@@ -1,6 +1,6 @@
-//! Which passwords are too easy to guess: those on a list of common ones, also where they are only dressed up with
-//! digits, marks and look-alikes, those that are a pattern, and those that repeat what everyone knows (NIST SP 800-63B
-//! §3.1.1.2, ASVS 6.2.4). No rules of composition: length is what counts.
+//! Rejects passwords that are easy to guess: common ones, patterns, and those that repeat public facts (NIST SP 800-63B
+//! §3.1.1.2, ASVS 6.2.4). Digits, marks and look-alikes do not disguise a common one. Length counts; there are no
+//! composition rules.
 
 use crate::base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 

@@ -1,4 +1,4 @@
-//! What a token may do, and to which data: its scopes, and the areas that it is limited to.
+//! The rights of a token combine its scopes with the areas of data that it is limited to.
 
 use std::fmt;
 

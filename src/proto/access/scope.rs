@@ -1,4 +1,4 @@
-//! What a token may do. Deny by default: a scope opens what it names and nothing else.
+//! Scopes define what a token may do. A scope allows only what it names, and everything else is denied.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,10 @@
-//! How often somebody may be wrong: after some free failures each costs a wait that doubles up to a cap, and quiet is
-//! forgotten. A failure is counted before the attempt, so that many attempts at once count like many in a row; one that
-//! then succeeds, or was not carried out, is taken back. Nobody is locked out for longer than the cap.
+//! The throttle slows down guessing. After a few free failures, each failure costs a wait that doubles up to a cap. No
+//! lockout outlasts the cap, and a quiet period clears the record.
 //!
-//! Keys are hashes, so their size is known whatever they were made of. Time is milliseconds of any steady clock.
+//! An attempt counts as a failure before it runs, so parallel attempts cost as much as serial ones. The throttle takes
+//! it back if it succeeds or never runs.
+//!
+//! Keys are hashes, so their size is fixed. Time is in milliseconds of any steady clock.
 
 use std::collections::BTreeMap;
 

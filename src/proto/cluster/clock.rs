@@ -1,11 +1,11 @@
-//! How far this machine's wall clock can be believed. An expired value is hidden by the wall clock at once, and that is
-//! mended by setting the clock. To remove it is not: a clock that is nine hours ahead for a minute would remove whatever had
-//! less than nine hours to live. So values are removed by a [`Time`] that a jump forward does not move before the clock has
-//! stood for [`CLOCK_BELIEVED_AFTER`].
+//! Decides how far to trust the wall clock when removing expired values. Reads hide an expired value at once, and
+//! correcting the clock undoes that. Removal is final: a clock that is nine hours ahead for a minute would remove all
+//! values with less than nine hours to live. So removal uses a [`Time`] that ignores a forward jump until the clock has
+//! been stable for [`CLOCK_BELIEVED_AFTER`].
 //!
-//! The steady clock tells a jump. It begins anew with the machine, so nobody knows how long a machine was off: all that the
-//! wall clock gained meanwhile counts as a jump too. Time counts only while the node runs, for only then somebody can
-//! notice. Nothing waits for ever: a clock that goes on without a jump is believed, whatever it says.
+//! The steady clock reveals jumps. It restarts with the machine, so the time that a machine was off counts as a jump
+//! too. The wait advances only while the node runs, because only then can an operator notice. A clock that runs without
+//! a jump is trusted in the end, whatever it says.
 
 use serde::{Deserialize, Serialize};
 

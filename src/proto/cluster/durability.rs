@@ -1,18 +1,17 @@
-//! How far what a node made durable reaches, as the node says and as others remember it: by this a disk that went back is
-//! noticed (a restored directory, a wiped journal, a disk that lied). See ADR 23.
+//! The durability check detects a journal that was rolled back by a restored directory, a wipe or a disk that lied. See
+//! ADR 23.
 //!
-//! A node that has to do with others says with every ack, and by gossip, how far its journals are durable. A group of a
-//! journal that others count on is so known to those who count on it, as soon as they do. At a start a node asks them before
-//! it acks, answers or votes: if one remembers more than there is, what the node had acked is not all there.
+//! A node in a cluster reports the durable position of its journals with every ack and by gossip. So a peer knows of a
+//! commit group as soon as it relies on it. A starting node asks its peers before it acks, answers or votes. If a peer
+//! remembers more than the journal holds, the node has lost acked data.
 //!
 //! Invariants:
-//! - In doubt, and while it is refilled, a node says nothing of itself. So all that others remember of a journal was said
-//!   while it was whole, and is from before the life that asks: more than this life began with is a loss.
-//! - `opened` is where the first life in doubt began, however often it was begun since: the groups that starts add must not
-//!   grow over what is missing.
-//! - A journal that was refilled has another number from then on. What is remembered of the old one is replaced, never
-//!   compared with it.
-//! - What is remembered never goes down but so.
+//! - A node reports no position while it is in doubt or being refilled. So every remembered position comes from an
+//!   intact journal and an earlier run, and one beyond the start of this run proves a loss.
+//! - `opened` stays where the first run in doubt began, across restarts. Otherwise the groups that each start adds
+//!   could hide the gap.
+//! - A refilled journal gets a new number. Peers replace the position of the old journal and never compare the two.
+//! - A remembered position decreases in no other way.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,12 @@
-//! Anti-entropy: two owners of a partition find what is not the same on both and make it so, key by key. [`Ledger`] decides
-//! whom to compare with and when, [`Compare`] is one comparison. How fast, and where the data lies, is the driver's business.
+//! Anti-entropy finds and repairs the keys on which two owners of a partition differ. [`Ledger`] decides whom to
+//! compare with and when. [`Compare`] runs one comparison. The driver sets the pace and accesses the data.
 //!
-//! Roots come first, of many partitions in one question, then leaves where roots differ (`merkle`), then the fingerprints of
-//! the places in those leaves. What differs is looked at once more after a rest: only where both sides hold what they held
-//! is it repaired. A write under way, or a hint that is due, changes one side meanwhile and is none of this module's
-//! business. A repair merges, in both directions, and puts nothing in place of something.
+//! The owners first compare Merkle roots, of many partitions in one request. They then compare the leaves under
+//! differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A difference is checked again
+//! after a pause, and repaired only if neither side has changed. That leaves writes in flight and pending hints alone.
+//! A repair merges in both directions and never overwrites.
 //!
-//! Of two owners one asks, always the same ([`asks`]); so no pair compares a partition twice at a time.
+//! The same owner of a pair always starts ([`asks`]), so a pair never compares a partition twice at once.
 //!
 //! Source: DeCandia 2007 §4.7.
 

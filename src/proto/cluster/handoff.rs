@@ -1,10 +1,11 @@
-//! A slot on its way to a node: which old owner is asked for what, until enough of them are merged. What "enough" is says
-//! `ring`; how fast, and where the data lies, is the driver's business.
+//! Ownership handoff copies a partition to a new owner. This core decides which old owner to ask for what, until enough
+//! of them are merged. `ring` defines "enough". The driver sets the pace and accesses the data.
 //!
-//! The first source gives all of its objects. Of the others only digests are asked for, and then what differs, so that a
-//! slot crosses the line once; also where the first one fails in the middle, or the slot's phase passes on meanwhile and
-//! another pull has to begin. Whatever arrives is merged, never put in place of something: writes go on meanwhile.
-//! A source counts as merged when all that came from it is durable here; a node that dies before begins again.
+//! The first source sends all its objects. The others send digests and then only the objects that differ, so the data
+//! crosses the network once. That also holds if the first source fails midway, or if a new phase restarts the pull.
+//! Arriving objects are merged and never overwrite, because writes continue meanwhile.
+//!
+//! A source counts as merged once all its objects are durable here. A node that dies before that starts again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,13 @@
-//! The token that an operator carries to a machine that is to join: where to knock, whose answer to believe, and the
-//! secret that opens once. One line of text, for copying by hand and by mail.
+//! A join token gives a new machine the addresses to call, the authority to trust and a one-time secret. It is one line
+//! of text, so an operator can copy or mail it.
 //!
 //! ```text
 //! ringfort-join-<base64url of: version (1) ‖ length of the body (2, LE) ‖ body ‖ CRC32C of all before (4, LE)>
 //! body (postcard): SHA-256 of the CA's certificate (32), secret (32), expiry in wall milliseconds, addresses
 //! ```
-//! The length tells a token that was cut from one that was changed. Whether it has expired is the cluster's to judge: the
-//! joiner's clock may be wrong, so what it says is a hint. The cluster keeps the secret only as SHA-256.
+//!
+//! The length distinguishes a truncated token from an altered one. The cluster judges expiry. The joining machine's
+//! verdict is only a hint, because its clock may be wrong. The cluster stores only the SHA-256 of the secret.
 
 use serde::{Deserialize, Serialize};
 

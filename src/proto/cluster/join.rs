@@ -1,5 +1,5 @@
-//! What a machine that wants into a cluster says, and what it is told. Both travel inside TLS to a node that proved the
-//! authority of the join token; before that nothing is said.
+//! Defines the join request and its response. A machine sends the request over TLS, and only after the node has proved
+//! the authority named in the join token.
 
 use serde::{Deserialize, Serialize};
 

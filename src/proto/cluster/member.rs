@@ -1,9 +1,11 @@
-//! Who is alive, as this node sees it: SWIM over the crate `foca`, and around it what that leaves to its user. Owns
-//! suspicion, goodbyes, this node's opinion of its own health, and the view. Who is a member at all is control state,
-//! given in by [`Membership::know`]; who owns what is nobody's business here.
+//! The failure detector tracks which nodes are alive, using SWIM from the crate `foca`. It owns suspicion, goodbyes,
+//! local health and the resulting view. The member list comes from the control state through [`Membership::know`].
+//! Ownership of data is decided elsewhere.
 //!
-//! Invariants: nothing is handled before its cluster and its sender were checked. The view is derived from the
-//! protocol's state after each turn, never from its notifications. A node that was not run for a while accuses nobody.
+//! Invariants:
+//! - A message is handled only after its cluster and sender are checked.
+//! - The view derives from the protocol's state after each turn, never from its notifications.
+//! - A node that was paused accuses nobody.
 //!
 //! Source: Das 2002 (SWIM); Dadgar 2018 (Lifeguard) for the local health.
 

@@ -1,9 +1,9 @@
-//! What a node holds of a partition, in short: 256 leaves by a hash of the place, and their sum as the root.
+//! A Merkle tree summarises a node's copy of a partition. Keys fall into 256 leaves by hash, and the root is the sum of
+//! the leaves.
 //!
-//! A leaf is the sum of a hash for each of its places, of the place and of what is there ([`Object::fingerprint`]). So it
-//! does not matter in which order they are added, trees of single buckets add up to that of all of them, and two owners
-//! that count in different buckets compare those that both do. A tree is a function of a scan and is never changed by a
-//! write: what was written since makes it one of then.
+//! A leaf sums one hash for each key, taken over the key and its [`Object::fingerprint`]. So the order of insertion
+//! does not matter, and the trees of single buckets add up. Two owners can therefore compare just the buckets that both
+//! own. A tree is the result of one scan, and later writes do not update it.
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!

@@ -1,22 +1,22 @@
-//! Tombstones go. A tombstone is an object whose values are all deleted, or expired for long: it is kept so that whoever
-//! missed the deletion cannot bring the value back. It goes when all owners hold the very same one, everybody else holds
-//! nothing of its key, and nothing that anybody read before may be stored any more.
+//! A purge removes tombstones. A tombstone is an object whose values are all deleted or long expired. It stops a node
+//! that missed the deletion from bringing the value back. It can go when all owners hold the same tombstone, no other
+//! node holds the key, and no copy read earlier can still be stored.
 //!
-//! The last is what the *floor* of a partition is for, a number that only rises, and that each node keeps durably. Every
-//! object that travels carries the floor that its sender had when it read it. A node does not store it where it holds
-//! nothing of the key and its own floor is higher: the sender reads it again. So a purge goes in two steps. All members look
-//! at the tombstones, and then raise their floors to a number that is higher than what they had; only when all have said so
-//! do the owners remove them. Whatever a member read before it looked carries a lower floor than all have now; whatever it
-//! reads later holds the tombstone, or nothing.
+//! The *floor* of a partition ensures the last condition. It is a durable number on each node and only rises. Every
+//! object in transit carries the floor that its sender had when reading it. A receiver refuses the object if it lacks
+//! the key and has a higher floor. The sender then reads again.
 //!
-//! A floor says nothing of what is stored, so a live value that an owner has lost comes back to it like any other. Whoever
-//! meets a higher floor takes it over: then it is too late for this one to agree to it, and nothing is ever removed by it.
+//! A purge therefore has two steps. First, all members check the tombstones and then raise their floors. Second, after
+//! all have confirmed, the owners remove the tombstones. A copy read before the check carries a floor below everyone's.
+//! A later read finds the tombstone or nothing.
 //!
-//! Only in a slot at rest, in its present epoch: what was read in an earlier one is refused as of that epoch, so a new owner
-//! needs no floor of its own.
+//! A floor says nothing about stored data, so an owner that lost a live value still gets it back. A node that sees a
+//! higher floor adopts it. It can then no longer agree to the purge with that floor, so that purge removes nothing.
 //!
-//! Whether a value has expired is a matter of the wall clock, and what is removed does not come back when that is put right:
-//! so it goes by the time of `proto::cluster::clock`.
+//! A purge runs only in the current epoch of a partition at rest. Copies read in an earlier epoch are refused as stale,
+//! so a new owner needs no floor of its own.
+//!
+//! Expiry follows `proto::cluster::clock`, because correcting a wrong wall clock would not restore removed values.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,6 +1,5 @@
-//! Where a device should go: nodes in the order in which it had better try them. The near ones come first, of those the
-//! less busy; where nothing tells two apart, each device has an order of its own, so that they spread and each comes back to
-//! the same node.
+//! Orders the nodes that a device should try: near ones first, and among those the less busy. Each device breaks ties
+//! in its own fixed order, so devices spread out and each returns to the same node.
 
 use crate::base::checksum;
 use crate::base::id::NodeId;

@@ -1,5 +1,5 @@
-//! Where a key lives. This file owns key → partition; the files below it own partition → nodes: which owners count, and
-//! how they change without a read that misses what was acked (docs/adr/0016-ring-and-transitions.md).
+//! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
+//! and change owners so that no read misses an acked write (docs/adr/0016-ring-and-transitions.md).
 
 use crate::base::checksum;
 use crate::base::id::{BucketId, PartitionId};

@@ -1,4 +1,4 @@
-//! Tokens, users and their sessions, as the control state's commands change them.
+//! Applies the commands that change tokens, users and sessions.
 
 use crate::base::limits::{NAME_BYTES_MAX, TOKENS_MAX, USER_SESSIONS_MAX, USERS_MAX};
 use crate::proto::access::scope::Scope;

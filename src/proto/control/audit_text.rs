@@ -1,4 +1,5 @@
-//! Commands as the audit sees them: in words, with names and numbers, never a secret; and whether they concern access.
+//! Describes each command for the audit log, and says whether it concerns access. The text has names and numbers, never
+//! a secret.
 
 use crate::base::time;
 use crate::proto::access::{rights, scope};

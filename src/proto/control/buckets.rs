@@ -1,4 +1,4 @@
-//! Buckets, as the control state's commands change them.
+//! Applies the commands that change buckets.
 
 use crate::base::id::BucketId;
 use crate::base::limits::BUCKETS_MAX;

@@ -1,5 +1,5 @@
-//! Commands as bytes between nodes and in logs: postcard, within a length, and without towers of orders around orders,
-//! which would cost the stack of whoever reads them.
+//! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting, because deep nesting
+//! would overflow the reader's stack.
 
 use crate::base::codec::DecodeError;
 use crate::base::limits::CONTROL_COMMAND_BYTES_MAX;

@@ -1,9 +1,11 @@
-//! When a voter of the control group stands for election. It waits until it heard no leader for a
-//! lease and a part of one more, drawn anew for every attempt, so that two that wait for each other do not wait for
-//! ever. Then it asks the voters whether they hear a leader; only where a majority hears none does it raise its term, so
-//! that one who was cut off cannot depose a leader by coming back. Who is alone asks nobody.
+//! The election timer decides when a voter stands for election. The voter waits until it has heard no leader for one
+//! lease plus a random part of another. Each attempt draws that part again, so two voters cannot block each other for
+//! ever.
 //!
-//! No clock and no chance in here: time is milliseconds of a clock that does not jump, and a number drawn by the caller.
+//! A pre-vote follows: the voter raises its term only if a majority hears no leader. So a node that was cut off cannot
+//! depose the leader when it returns. A sole voter skips the pre-vote.
+//!
+//! The caller supplies the random number and the time, in milliseconds of a steady clock.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! Who is to own data, as control state: plans that are staged and committed, what nodes report, and what goes on without
-//! those who are gone. How owners change is `proto::cluster::ring`'s.
+//! Applies the commands that change the layout: staged and committed plans, reports from nodes, and forced steps
+//! without lost nodes. `proto::cluster::ring` defines the transitions.
 //!
-//! A plan is made where its command is applied, from the state alone. So the lists that `ring::claim` makes are a part of
-//! what the log means: another algorithm is another command (docs/adr/0020-members.md).
+//! Each node computes a plan from the state alone while applying the command. So the output of `ring::claim` is part of
+//! the log's meaning, and a new algorithm needs a new command (docs/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! The nodes of a cluster as control state: who was invited, admitted, takes part and has gone, and what each says of
-//! itself. Which of them own data is `layout`'s.
+//! The member list records invites, admissions, departures and each node's announcement. `layout` decides which members
+//! own data.
 //!
-//! Invariants: a node's id is given once; whoever was removed stays as a tombstone without addresses. A refusal of somebody
-//! who wants in says the same whatever was wrong.
+//! Invariants:
+//! - A node id is never reused. A removed node stays as a tombstone without addresses.
+//! - A refused join gets the same answer whatever the cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
-//! Nodes that go, are replaced or pause, as control state. What becomes of their data is decided by `layout`.
+//! Applies the commands by which nodes leave, are replaced or pause. `layout` decides what happens to their data.
 //!
-//! An order that takes a node away is judged by whoever gives it against what it sees, such as the voters that are up. Of
-//! two at once both could pass and together do harm: so an order says how many went before (`seen`), and the second is
-//! refused and judged again.
+//! The proposing node checks a removal against its own view, such as the voters that are up. Two concurrent removals
+//! could each pass and together do harm. So each carries the number of earlier ones (`seen`), and the second is refused
+//! and checked again.
 
 use std::collections::BTreeSet;
 

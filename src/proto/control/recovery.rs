@@ -1,6 +1,6 @@
-//! The control state begun anew from what one survivor knows, after the majority of the voters was lost for ever. What the
-//! lost ones decided last is not known: so nothing that they may have given out is given out again, and nothing that counted
-//! by their word counts by it any more.
+//! Recovery rebuilds the control state from one survivor after a majority of the voters is lost for good. Their last
+//! decisions are unknown. So recovery reuses nothing that they may have issued, and trusts nothing that rested on their
+//! reports.
 
 use std::collections::BTreeSet;
 

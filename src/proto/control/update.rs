@@ -1,7 +1,10 @@
-//! The update of all machines to another release, as control state. Nobody leads it: each machine looks at this state and does
-//! what comes next for it ([`Rollout::next_action`]), so that it goes on whichever machine dies.
+//! A rollout updates all machines to another release. It has no leader: each machine reads this state and takes its own
+//! next step ([`Rollout::next_action`]). So the rollout continues whichever machine dies.
 //!
-//! Invariants: one machine is away at a time; none goes before all have the release; the first failure stops all.
+//! Invariants:
+//! - Only one machine is away at a time.
+//! - No machine restarts before all have the release.
+//! - The first failure stops the rollout.
 
 use std::collections::BTreeMap;
 

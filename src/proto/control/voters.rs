@@ -1,7 +1,8 @@
-//! Who votes in the control group, chosen by the software: one voter while there are fewer than three
-//! members, three from then on, in different zones where that can be had. Everyone else is a learner, who has a copy of
-//! the state and no vote. A voter that is up stays; one that is down for long, leaves or was removed is replaced by a
-//! learner that has caught up. One change at a time, and never by way of two voters: those survive nothing.
+//! Chooses the voters of the control group. A cluster has one voter below three members and three from then on, in
+//! different zones if possible. All other members are learners, which copy the state but do not vote.
+//!
+//! A voter that is up stays. A caught-up learner replaces one that is down for long, leaves or was removed. Changes
+//! happen one at a time and never pass through two voters, because two survive no failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
-//! Whether nodes agree, judged from what each of them says of itself in short. A node that is a few commands behind is only
-//! late; two that have applied the same commands and hold something else have had different histories, which must never be.
+//! Compares the digests that nodes report. A node that is a few commands behind is only late. Two nodes with different
+//! state after the same commands have diverged, which must never happen.
 //!
-//! Digests are compared only where they have to be equal: of one release and of the same point in the log. What owners hold
-//! is not compared here at all, since nodes own different partitions: anti-entropy does, and says where it differs.
+//! Digests are comparable only within one release and at one log index. Stored values are left to anti-entropy, because
+//! nodes own different partitions.
 
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
-//! What may be wrong: a closed set. What is found at a look becomes an alarm once it has stood for long enough, and is over
-//! once it has not been found for long enough; one that follows from another is folded under it. Pure: who looks says what
-//! was found, and when.
+//! The alarm board turns findings into alarms. It raises an alarm once a finding has lasted long enough, and clears it
+//! once the finding has been absent long enough. It folds an alarm under the alarm that caused it. The caller supplies
+//! findings and time.
 
 use std::collections::BTreeMap;
 use std::fmt;

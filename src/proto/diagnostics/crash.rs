@@ -1,5 +1,5 @@
-//! A crash report as a value: what ended, when, on which node, and why, with all that leads to the cause. JSON on disk and
-//! between nodes; bounded by construction, so that it fits whatever went wrong, and says what was cut. Pure.
+//! A crash report says what ended, when, on which node and why, with the evidence. It is JSON on disk and between
+//! nodes. Its size is bounded by construction, and it says what was cut.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};

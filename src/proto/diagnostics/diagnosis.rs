@@ -1,5 +1,6 @@
-//! What nodes ask each other about what went wrong: reports, lines, the list of what changed. Content travels as the JSON
-//! that is on disk, so that a later release reads what an earlier one wrote; it is parsed, and bounded, where it is shown.
+//! Defines the diagnostic requests between nodes, such as those for crash reports, log lines and the timeline. Content
+//! travels as the JSON that is on disk, so a later release can read an earlier one's. The node that shows it parses and
+//! bounds it.
 
 use serde::{Deserialize, Serialize};
 

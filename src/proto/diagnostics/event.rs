@@ -1,6 +1,5 @@
-//! What happened, from what is seen: two looks at a cluster, one after the other, become the events between them. Keeps the
-//! last ones under numbers that rise by one, so that whoever comes back is given what it missed, or told that it missed
-//! some.
+//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds the latest under
+//! consecutive numbers. A returning follower gets the events that it missed, or learns that some are gone.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,5 @@
-//! Figures of a node's last minutes: those by which its end is explained. A look at them is a line of a log ([`Record`]), of
-//! target [`TARGET`], so that the black box keeps it as it keeps those. What is 0 or not known is left out of the line. Pure.
+//! Defines the measurements that explain a node's last minutes. A sample is a log [`Record`] with the target
+//! [`TARGET`], so the black box stores it like any line. It omits values that are zero or unknown.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Keeps one place in the code from filling the log: a token bucket each, and a count of what was dropped. The count is told
-//! with a line that gets through, once in a while, or when the place has been quiet.
+//! Limits the log rate of each call site with a token bucket, and counts the dropped lines. It reports the count now
+//! and then with a line that passes, or once the site is quiet.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,12 @@
-//! A line of a log as a record: who said what, when, and how important it is; how it is written, read, searched, merged
-//! with those of other nodes, and shown on a terminal.
+//! A log record holds one line with its node, time and level. This module encodes, parses, filters, merges and displays
+//! records.
 //!
 //! ```text
 //! {"stamp":"019ac2…0001","node":1,"n":12,"level":"info","target":"a::b","message":"…","fields":{"k":"v"},"spans":["s"]}
 //! ```
-//! The order of the members is part of the form: the first five are read without a parser. Fields and spans are left out
-//! where there are none.
+//!
+//! The order of the members is part of the format, because the first five are read without a parser. Empty fields and
+//! spans are omitted.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! When a node that fails at every start is served as a rescue console, what its supervisor tells that, and what an operator is
-//! told to do by the reason. Pure.
+//! Decides when the rescue console replaces a worker that fails at every start. Also defines what the supervisor passes
+//! to the console, and the advice for each cause.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! How often a part of a process may fail before the whole is begun anew. A part that fails is started again at once, then
-//! later and later; one that fails too often in a while has a cause that its own restart does not mend.
+//! Limits how often a task may fail before the whole process restarts. The first restart is immediate, and later ones
+//! back off. Frequent failures point to a cause that restarting the task cannot fix.
 //!
 //! Source: the restart intensity of Erlang's supervisors.
 

@@ -1,6 +1,6 @@
-//! Every piece of state that nodes share, or that one keeps for the others: of what kind it is, why, what it costs, and
-//! what stops without it. One table, which the console, the command line and programs show; what is held now is counted
-//! from the state itself, field by field, so that none can be forgotten.
+//! One table describes all state that nodes share or hold for each other: its kind, purpose and cost, and what stops
+//! without it. The API and the command line show it. Sizes are counted from the state field by field, so none can be
+//! forgotten.
 
 use serde::Serialize;
 

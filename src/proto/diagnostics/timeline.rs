@@ -1,6 +1,5 @@
-//! What changed, as one list in which each entry names the one that it follows from. Nodes keep what they see; whoever is
-//! asked puts it together: what several nodes tell of one thing becomes one entry, and causes are found by rules, across
-//! nodes. Pure.
+//! The timeline lists changes and links each to its cause. Every node records what it sees, and the queried node merges
+//! the records. Reports of the same change become one entry. Rules find causes across nodes.
 
 use std::collections::BTreeMap;
 

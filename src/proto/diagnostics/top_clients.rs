@@ -1,5 +1,5 @@
-//! Who asks most of late: a device that went wild, or a program that reads everything over and over. What is kept is bounded
-//! however many ask; of whoever asks a good part at most one in [`ASKERS_KEPT`] requests is left out.
+//! Finds the clients with the most recent requests, such as a runaway device. Memory is bounded for any number of
+//! clients. The count of a heavy client misses at most one in [`ASKERS_KEPT`] requests.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};

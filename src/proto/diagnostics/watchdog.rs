@@ -1,5 +1,5 @@
-//! When a process that still lives is dead nevertheless: it beats, and its runtime does not turn. One that does not beat
-//! either is stopped or starved, and is left alone: killing it would turn slow into dead.
+//! The watchdog detects a hung process: its heartbeat continues while its runtime makes no progress. A process without
+//! a heartbeat is stopped or starved. The watchdog leaves it alone, because killing it would turn slow into dead.
 
 use crate::base::flight::Beats;
 use crate::base::limits::{RUNTIME_SILENCE_MAX, WATCH_GAP};

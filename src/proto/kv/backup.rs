@@ -1,4 +1,4 @@
-//! When a node makes a backup by itself: each has its turn, so that one of them works for it at a time.
+//! Schedules automatic backups. Nodes take turns, so only one makes a backup at a time.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! A write that came to a node which may not mint for it, on its way to an owner. Only an owner may, and a forward is never
-//! forwarded, so that an operation has few places where it can happen. An owner says at once that it has it; one that
-//! says nothing, or takes half of the time that is left, is given up for the next one, with the same operation id: two
-//! owners that both apply it are told apart by that.
+//! Forwards a write to an owner of its key, because only an owner may mint a version. A forwarded write is never
+//! forwarded again, which limits the nodes that can apply it.
+//!
+//! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the next owner gets the
+//! write. The operation id stays the same, which reveals the duplicate if both apply it.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,5 @@
-//! Reads and writes of one key over its owners: who is asked, when there is enough, and what an answer may say. A core
-//! for each request, owned by whoever serves it.
+//! The quorum cores read and write one key across its owners. They decide whom to ask, when enough have answered, and
+//! what the client is told. Each request has its own core, owned by its coordinator.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
-//! Rows of a list or an export: what an owner tells of the keys of a bucket, who is asked for which partitions, and how
-//! the answers become one list. Who asks, and how often, is the business of `node::kv::list`.
+//! Merges the rows of several owners into one list or export, and chooses the owners for each partition.
+//! `node::kv::list` sends the requests.
 //!
-//! Each partition is asked of as many of its synced owners as a read needs. All of them tell all that they hold of it in
-//! key order, the dead included, so that what one of them missed does not come back by another: a key counts only when
-//! each of them is past it, and then as the merge of what they hold.
+//! A list asks as many synced owners of each partition as a read needs. Each sends its rows in key order. Tombstones
+//! are included, so an owner that missed a deletion cannot bring the key back. A key is complete once every owner has
+//! passed it, and its row is the merge of their copies.
 
 use std::collections::{BTreeMap, VecDeque};
 

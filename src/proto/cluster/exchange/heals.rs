@@ -1,11 +1,11 @@
-//! How long it takes until owners that differ hold the same, reckoned from the paces that anti-entropy keeps: an estimate for
-//! people, on which nothing else depends.
+//! Estimates from the pace of anti-entropy when differing owners will agree. The estimate is for display only.
 //!
 //! ```text
 //! found ─ rest between two looks ─ bring and send ─ nobody writes ─ looked through again ─ next round of roots: the same
 //! ```
-//! Each step is reckoned as if all of a partition moved, so it is rather too long than too short. Where it took longer, the
-//! comparison came to nothing (a lost answer, a full disk), and the next round begins another one.
+//!
+//! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer only
+//! if its comparison failed (a lost response, a full disk). The next round then starts another.
 
 use crate::base::limits::{
     COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY, SURVEY_BYTES_PER_SECOND,

@@ -1,4 +1,4 @@
-//! What is due when, and chance from a seed.
+//! Provides the timers and the seeded random numbers of the failure detector.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! What the membership protocol calls a node: which one, and in which of its lives.
+//! A SWIM identity names a node and one of its runs.
 
 use foca::Identity;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,10 @@
-//! What one membership sends to another, as bytes.
+//! Encodes gossip messages.
 //!
 //! ```text
 //! version (1) ‖ cluster (16, LE) ‖ what the sender says of itself (postcard) ‖ a packet of the protocol, or nothing
 //! ```
-//! A node speaks of itself only, directly to each other one: nothing that is passed on can be made up on the way.
+//!
+//! A node reports only on itself and directly to each peer, so no relay can forge a report.
 
 use foca::Header;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! What a node sees of another: whether it lives, since when, why, and two lights: whether it is reached and whether it
-//! serves.
+//! The view of a peer says whether it is alive, since when and why. It also says whether the peer is reachable and
+//! whether it serves.
 
 use foca::State;
 

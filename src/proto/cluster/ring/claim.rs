@@ -1,11 +1,13 @@
-//! Which nodes get which partitions: lists from candidates and the lists before. In this order: owners of a partition
-//! in distinct zones, as far as there are zones; as many partitions for a node as its weight says; as little as possible
-//! moves. All of it first for the first three places, where nearly all data is, then for each place behind them.
+//! The claim computes new preference lists from the candidates and the previous lists. Its goals, by priority:
+//! - The owners of a partition are in distinct zones, as far as zones exist.
+//! - Each node gets partitions in proportion to its weight.
+//! - As little data as possible moves.
 //!
-//! Pure integers in a fixed order: the same input gives the same lists everywhere.
+//! It fills the first three positions together, because they hold nearly all data, and then each further position. It
+//! uses only integers in a fixed order, so all nodes compute the same lists.
 //!
-//! Source: Garage computes its layout as a flow of least cost (Auvolat et al., `doc/optimal_layout_report`); riak_core's
-//! claim v4 keeps locations apart. Ours fixes how many partitions a node gets before it asks which.
+//! Source: Garage computes its layout as a flow of least cost (Auvolat et al., `doc/optimal_layout_report`);
+//! riak_core's claim v4 keeps locations apart. Ours fixes how many partitions a node gets before it chooses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! How each partition stands, for people: whether all of its owners are there, enough of them, or too few. The numbers are
-//! those of `survives`; here each partition has a word of its own, and the counts are over partitions.
+//! The health of a partition says whether all, enough or too few of its owners are up. It uses the numbers of
+//! `survives`, and labels and counts the partitions for display.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,11 @@
-//! The layout: which nodes own a partition, which of them count, and what comes next. Owns the types and what every
-//! request asks of them; `transition` changes them, `sources` says what a new owner has to merge.
+//! The layout lists the owners of each partition, those that count for quorums, and the next owners. This file has the
+//! types and the queries that requests need. `transition` changes a layout, and `sources` says what a new owner must
+//! merge.
 //!
-//! Invariants: a list names each node once; `synced` is a sorted part of it. A list is known by the version in which it
-//! came: `since`. What a node reports of a list stays true in every phase of it.
+//! Invariants:
+//! - A list names each node once, and `synced` is a sorted subset of it.
+//! - `since`, the version that introduced a list, identifies it.
+//! - A node's report about a list stays true in every phase of that list.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! N, R and W: what a bucket asks for, what that is on a list that is shorter, and which of them hold while they change.
+//! Computes the effective N, R and W of a bucket, also on a list shorter than N and while the numbers change.
 
 use std::collections::BTreeSet;
 

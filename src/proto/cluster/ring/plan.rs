@@ -1,4 +1,4 @@
-//! A plan: the lists that are to come, made against a layout, and what they would move, before anything moves.
+//! A plan holds the next preference lists for a given layout. Its preview shows what would move.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Something for each of the 256 partitions: exactly so many, also when read from bytes.
+//! [`Slots`] holds one value for each of the 256 partitions. Decoding rejects any other count.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! What a node has to merge before it is synced: from whom, and how many of them are enough.
+//! Decides which owners, and how many of them, a node must merge before it counts as synced.
 
 use std::collections::BTreeSet;
 

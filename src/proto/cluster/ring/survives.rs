@@ -1,5 +1,5 @@
-//! How many machines, and how many zones, may be lost at once with every read and write still answered: arithmetic over
-//! the layout and who is alive. The part of the data; voters have their own.
+//! Computes how many machines or zones can fail at once while all reads and writes still succeed. It uses the layout
+//! and the set of live nodes. It covers data only, not the voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 

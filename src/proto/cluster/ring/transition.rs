@@ -1,5 +1,5 @@
-//! How owners change: a plan begins it, what nodes report moves it on, and when too few are left it is forced.
-//! Deterministic: commands of the control state call it, nobody else.
+//! A transition changes the owners of a partition. A plan starts it, and reports from nodes advance it. It is forced
+//! when too few owners remain. The code is deterministic, and only commands of the control state call it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What a change of machines would bring about, by the code that plans real ones. Nothing is staged.
+//! Previews a change of machines with the code that plans real ones. It stages nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The closed set of alarms: what each is called, how bad it is, how long it has to stand, and what it may follow from.
+//! The alarm codes form a closed set. One row for each code gives its name, severity, delays and possible causes.
 
 use std::fmt;
 

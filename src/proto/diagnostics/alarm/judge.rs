@@ -1,4 +1,4 @@
-//! What figures say: whether a clock is wrong, a disk slow, a transfer stuck, many tokens refused.
+//! Decides from measurements whether a clock is wrong, a disk is slow, a transfer is stuck or many tokens are refused.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};

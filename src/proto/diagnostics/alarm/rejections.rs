@@ -1,5 +1,4 @@
-//! What devices were refused of late, and what for: one who asks for something wrong is nothing to wake anybody for, a good
-//! part of all that is asked is.
+//! Counts recently rejected requests by cause. A single bad request raises no alarm, but a large share of them does.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,4 @@
-//! Which crash reports are looked for by what they say. As with lines of the log, an expression is bounded when it is
-//! compiled and never takes longer than the text is long.
+//! Filters crash reports by their text. A regular expression has a bounded compiled size and matches in linear time.
 
 use regex_automata::meta;
 use serde::{Deserialize, Serialize};

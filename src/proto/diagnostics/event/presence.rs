@@ -1,6 +1,5 @@
-//! What the log says of the other machines: one line when one goes down, one when it is back, one when it goes as planned.
-//! Whoever reads the log of any machine hears it there, whatever is shown elsewhere. Down is what the alarm `member_down`
-//! says, so that a machine that is only slow, or that starts together with this one, makes no line.
+//! Decides when to log that another machine went down, came back or left as planned. Every machine logs these lines.
+//! "Down" follows the alarm `member_down`, so a machine that is slow or starts at the same time causes no line.
 
 use std::collections::BTreeMap;
 

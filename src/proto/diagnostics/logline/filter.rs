@@ -1,4 +1,4 @@
-//! Which lines are looked for. An expression is bounded when it is compiled and never takes longer than the text is long.
+//! Filters log lines. A regular expression has a bounded compiled size and matches in linear time.
 
 use regex_automata::util::prefilter::Prefilter;
 use regex_automata::util::syntax;

@@ -1,5 +1,5 @@
-//! Merges what several nodes said into one page in causal order. A node that could not look through all that it has says how
-//! far it came; nothing beyond that is shown yet, so that going on from the cursor leaves nothing out.
+//! Merges the log lines of several nodes into one page in causal order. A node that stopped its search early reports
+//! how far it got. The page ends there, so continuing from the cursor skips nothing.
 
 use serde::{Deserialize, Serialize};
 

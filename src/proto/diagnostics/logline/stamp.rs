@@ -1,6 +1,6 @@
-//! Hybrid stamps: the wall clock, made never to contradict what caused what. 48 bits of milliseconds, 16 of a count. A node
-//! takes in every stamp that it hears, so that what it says afterwards has a later one (Kulkarni 2014, "Logical physical
-//! clocks"). Pure: whoever keeps the last stamp gives it.
+//! A hybrid logical clock follows the wall clock but never contradicts causality. A stamp has 48 bits of milliseconds
+//! and a 16-bit counter. A node advances past every stamp that it receives (Kulkarni 2014, "Logical physical clocks").
+//! The caller holds the last stamp.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Foreign text, made harmless for a terminal and for whoever reads it: what would steer a terminal, reorder a line or not be
-//! seen is shown as an escape; what is too long is cut, with a word.
+//! Makes untrusted text safe to display. It escapes characters that control a terminal, reorder a line or are
+//! invisible. It truncates long text and says so.
 
 use std::fmt::Write;
 

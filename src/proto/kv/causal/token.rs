@@ -1,5 +1,6 @@
-//! The `Ringfort-Context` that clients carry from a read to a write. It is opaque to them and authenticated: a made-up
-//! context could claim writes that never happened, and every later write it "covers" would be dropped unseen.
+//! The `Ringfort-Context` token carries the causal context from a client's read to its write. It is opaque and
+//! authenticated. A forged context could claim writes that never happened, and later writes that it covers would be
+//! dropped silently.
 //!
 //! ```text
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over place and the bytes before] )

@@ -1,14 +1,13 @@
-//! A read over the owners of a key. One owner is asked for the object, the others only for its context; where these differ
-//! the objects that are missing are fetched and merged. The value is answered when R synced owners have said what they
-//! hold, and when it is *settled*: held by so many owners of every rule under which it may have been written that no
-//! later read can miss it. Where it is not, it is written back first. So a value that was read once cannot vanish, also
-//! not while owners change; if that cannot be had in time, the read fails honestly.
+//! A quorum read asks one owner for the object and the others for its causal context. If the contexts differ, it
+//! fetches and merges the missing objects. It answers once R synced owners have responded and the value is *settled*,
+//! so that no later read can miss it. It writes an unsettled value back first, and fails if that takes too long. So a
+//! value that was read once cannot vanish, even while owners change.
 //!
-//! Settled means W owners of every rule, as if the write had been acked: any later read meets one of them, and so does
-//! any new owner that merges the slot. Where R is smaller than W only R of them are asked for: such a bucket trades it for
-//! reads that need few owners, and only acked values have a promise there.
+//! A value is settled when W owners hold it under every rule that may have governed its write, as if that write had
+//! been acked. Every later read and every new owner then meets one of them. If R is less than W, R owners suffice. Such
+//! a bucket gets reads that need few owners, and guarantees only acked values.
 //!
-//! After the answer the read stays open for a while, and repairs the owners that turn out to be behind.
+//! Read repair follows the answer: the read stays open for a while and updates the owners that are behind.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,14 +1,15 @@
-//! A write on its way to its owners. The owner that minted it sends it to all of them at once and answers when enough of
-//! every rule hold it durably; the others are told later, by hints.
+//! A quorum write sends a newly minted version to all owners at once. It answers when enough owners under every rule
+//! hold it durably. Owners that miss it get hints.
 //!
-//! In an `lww` bucket an owner says what stands there after the merge. A higher stamp may be of a write that was answered
-//! before this one began, by a clock that is ahead: then this one has to win, and nobody may be told `ok` before it does. So it
-//! is minted once more, above the highest stamp that enough owners have named. Every write answered before this one began
-//! is at one of them at least; whatever still stands above it then was under way at the same time, and may be the later one.
-//! So a write is minted twice at most, however many write the same key.
+//! In an `lww` bucket each owner reports the winner after its merge. A higher stamp may belong to an earlier, acked
+//! write from a fast clock. The new write must beat it before the client gets `ok`. So the coordinator mints again,
+//! above the highest stamp that a quorum reported. Every earlier acked write is on at least one owner of that quorum.
+//! Any stamp that is still higher belongs to a concurrent write, which may win. So a write is minted at most twice,
+//! however many clients write the key.
 //!
-//! The own journal comes first in every respect but one: the others are asked without waiting for it. So an answer other
-//! than `ok` is always `unknown`: what `failed` needs, that nobody can have received it, is decided before there is a core.
+//! The write enters the local journal first, but goes to the other owners without waiting for the sync. So every answer
+//! other than `ok` is `unknown`. `failed` means that no owner can have the write, and the driver decides that before it
+//! creates this core.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! How many partitions each node gets, before it is asked which, and how many owners of one partition a zone may have.
+//! Computes how many partitions each node gets, and how many owners of one partition a zone may have.
 //!
-//! Seats are given one by one to whoever deserves the next most (Webster's divisors). So a node that is added or taken
-//! away only takes from the others, or only gives to them: none of them changes seats with another.
+//! Webster's method of apportionment gives out the partitions one by one, like seats. So an added node only takes from
+//! the others, and a removed node only gives to them. No share moves between the others.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
