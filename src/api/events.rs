@@ -1,5 +1,5 @@
-//! `/v1/events`: what happened, as server-sent events. First what is kept behind the event that the caller saw last, then
-//! what comes; the stream ends when the node stops or the caller may no longer look.
+//! `/v1/events` streams server-sent events. It replays those after the caller's last one, then follows. The stream ends
+//! when the node stops or the caller loses access.
 
 use std::convert::Infallible;
 

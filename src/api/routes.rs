@@ -1,5 +1,5 @@
-//! The routes for devices and programs: one row says what is served, what it needs, how it is counted, and by what it is
-//! handled. A test asks every row of a running node.
+//! The route table of the API. Each row gives the path, the required access, the metric and the handler. A test
+//! requests every row from a running node.
 
 use axum::extract::State;
 use axum::response::IntoResponse;

@@ -1,5 +1,5 @@
-//! `ringfort run`, as it was started: chooses the release that runs, this program or one that the machine was updated to, and
-//! starts it again when another one is to take over. A new release is on probation here: whoever judges it is not part of it.
+//! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It starts again
+//! when another release takes over. It also runs the probation, so a new release never judges itself.
 
 use std::ffi::OsString;
 use std::io;

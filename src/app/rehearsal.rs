@@ -1,5 +1,5 @@
-//! A release looks at the configuration and the files of a machine that another one runs, and changes nothing: the machine does
-//! not stop for one that cannot read them.
+//! A new release reads the configuration and files of a running node without changing them. So the node never stops for
+//! a release that cannot read them.
 
 use crate::base::exit::Exit;
 use crate::cli::output::Failure;

@@ -1,6 +1,6 @@
-//! The parts that depend on the configuration, and how they are reloaded at SIGHUP or `ringfort config reload`. All of it is
-//! read and checked first; where anything is wrong, everything stays as it was. The node's own certificate is also looked at
-//! by itself, because addresses and time go on.
+//! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates everything first. If
+//! anything is invalid, the old configuration stays in force. The node's own certificate is also checked without a
+//! reload, because addresses change and time passes.
 
 use rustls::pki_types::CertificateDer;
 use tokio::signal::unix;

@@ -1,8 +1,7 @@
-//! Whether this process stood still: stopped, swapped out, or in a machine that slept. What waits for it in its sockets
-//! then is of people who have given up by now, and must not be done behind their backs.
+//! Detects that this process was paused: stopped, swapped out or suspended. Requests that waited in its sockets
+//! meanwhile must not run, because their clients have given up.
 //!
-//! A thread beats; whoever asks finds by the last beat that there was none for too long, also before the thread itself
-//! is awake again.
+//! A thread records heartbeats. A caller sees the pause from the age of the last one, even before that thread wakes.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Secrets that cannot be printed by accident, and such as stand in what somebody typed.
+//! Keeps secrets out of printed output, including secrets inside text that a user typed.
 
 use std::fmt;
 

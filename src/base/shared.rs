@@ -1,4 +1,4 @@
-//! A value that the clones of its owner share: it is copied when one of them changes it while another still has it.
+//! A copy-on-write pointer. Clones share the value until one of them changes it.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};

@@ -1,6 +1,6 @@
-//! What is known of the tasks of this process: how many of each name run, how busy they were, how often they failed. One
-//! list for the process, as there is one runtime; here at the bottom, because lanes and the control plane have tasks too.
-//! Each floor that spawns does so in one place, through here.
+//! Counts the running tasks, their busy time and their failures, by name. The process has one table, as it has one
+//! runtime. The table lives in `base` because `net` and `control` have tasks too. Each floor spawns in one place,
+//! through this module.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};

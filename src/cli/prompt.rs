@@ -1,5 +1,5 @@
-//! Asking whoever sits at a terminal: for a secret, without showing it, and whether something is meant. Elsewhere a secret is
-//! the first line of standard input, and nothing is asked.
+//! Prompts at a terminal for a hidden secret or a confirmation. Without a terminal it asks nothing, and reads a secret
+//! from the first line of standard input.
 
 use std::io;
 use std::io::{BufRead, IsTerminal, Read};

@@ -1,4 +1,4 @@
-//! Where the data is, as far as that can be read from a configuration that is refused: whoever refuses it tells others why.
+//! Finds the data directory in an invalid configuration, so that the node can tell its peers why it does not start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! To whom a file is encrypted, as the tool `age` names it.
+//! Parses the recipient of an encrypted file, in the notation of the tool `age`.
 
 /// Reads a recipient, `age1…` (bech32, BIP 173).
 #[must_use]

@@ -1,5 +1,5 @@
-//! `/sign-in`, `/sign-out`, `/claim` and one-time links: a session's begin and end. What is right is decided behind the
-//! door; here it becomes a cookie or a sentence.
+//! `/sign-in`, `/sign-out`, `/claim` and one-time links begin and end sessions. `Node` checks the credentials. These
+//! handlers turn its result into a cookie or a message.
 
 use askama::Template;
 use axum::extract::{Request, State};

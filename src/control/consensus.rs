@@ -1,4 +1,4 @@
-//! The one door to control state: propose a command, read the state.
+//! The interface to the control state lets callers propose a command and read the state.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,6 +1,6 @@
-//! The control group on this node: one openraft group from birth, of one voter where a node is alone, so that nothing is
-//! converted when others join. Opening, what this node hears from others, and what
-//! is known of the group; proposing is [`propose`], elections and what is due [`keeper`], who votes [`seats`].
+//! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter from its first start,
+//! so nothing is converted when others join. This file opens the group and reports its status. [`propose`] submits
+//! commands, [`keeper`] runs elections and periodic work, and [`membership`] changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The way to the other nodes of the group: what the floors below must give, and openraft's network on it.
+//! Defines the transport that the group needs, and implements openraft's network on it.
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "an answer to another question is as good as none")]
 

@@ -1,10 +1,9 @@
-//! The group's log on a journal of its own. Entries, votes, what was cut off, what was purged and how
-//! far it is committed are records, in the order in which they happened; all entries since the last purge are kept in
-//! memory, which snapshots bound.
+//! The Raft log has its own journal. Entries, votes, truncations, purges and the commit index are records in the order
+//! of their occurrence. All entries since the last purge stay in memory, and snapshots bound them.
 //!
-//! A record is durable before whoever wrote it goes on: one is written at a time. Only how far the log is committed is not
-//! waited for; a node that lost it hears it again. A full disk refuses a record before anything of it is written, so it
-//! is tried again until there is room; a failed sync is never tried again, the journal ends the process then.
+//! Records are written one at a time, and the writer waits until each is durable. Only the commit index is not awaited,
+//! because a node that loses it learns it again. A full disk refuses a record before writing any of it, so the log
+//! retries until there is room. A failed sync is never retried and ends the process.
 
 use std::fmt::Debug;
 use std::io;

@@ -1,5 +1,5 @@
-//! The state machine of the group: `proto::control::State` behind the entries that are committed, and its snapshots. Whoever
-//! reads sees a whole state with the index that led to it; readers are told of every one.
+//! The Raft state machine applies committed entries to `proto::control::State` and makes snapshots. Readers see a
+//! complete state with its log index, and are notified of each new one.
 
 #![expect(clippy::result_large_err, reason = "the errors are openraft's")]
 

@@ -1,5 +1,5 @@
-//! Our own table of what every voter is known to have, written where answers come in and before openraft sees them: no
-//! entry is committed that a majority of it does not have. And how far a snapshot on disk reaches.
+//! Tracks the match index of each voter, from responses before openraft sees them. No entry commits unless a majority
+//! in this table has it. Also tracks how far the snapshot on disk reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,5 +1,5 @@
-//! What nodes say to each other on the control lane: one question, one answer, both sealed with a version and bounded.
-//! Each carries the cluster's generation, so that what was said before a recovery counts no more.
+//! Defines the requests and responses of the control lane. Each is versioned and bounded. Each carries the cluster's
+//! generation, so messages from before a recovery no longer count.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
-//! A control directory while its node does not run: looking at it, and making a group of one from what can still be read,
-//! where a lone node's journal is damaged or a group's majority is lost.
+//! Inspects the control directory of a stopped node and builds a group of one from the readable part. This recovers a
+//! single node with a damaged journal, or a group that lost its majority.
 //!
-//! Whoever begins anew does so with a snapshot far behind the last entry that it knows and in a higher term: nobody's log
-//! reaches so far, so each of the others takes the whole snapshot and nothing that only it knew is mixed with it.
+//! The new group starts from a snapshot far beyond the last known entry, in a higher term. No other log reaches that
+//! far. So every other node takes the whole snapshot and mixes in none of its own entries.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,7 @@
-//! The control state as one file, which replaces the log's past: its format, and the one who writes it.
+//! A snapshot stores the control state in one file and replaces the older part of the log.
 //!
-//! It is written on a thread of its own, for the disk may be slow and those who wait for commands wait on async threads;
-//! and never two at once, nor an older one over a newer one that came from a leader meanwhile: the log is purged behind the
-//! newer.
+//! A separate thread writes it, so a slow disk blocks no async thread. Only one write runs at a time. An older snapshot
+//! never replaces a newer one from the leader, because the log is purged up to the newer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

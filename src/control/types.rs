@@ -1,5 +1,5 @@
-//! What openraft is told about us, and the shapes of our own in which its ids, votes, memberships and entries are stored
-//! and sent: what is on disk does not depend on how another crate lays out its types.
+//! Configures openraft's types, and defines our own stored and wire forms of ids, votes, memberships and entries. So
+//! the disk format does not depend on another crate's layout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;

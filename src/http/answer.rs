@@ -1,5 +1,5 @@
-//! An answer on its way out: handed on in pieces, so that what a slow reader has not taken is counted, has a limit, and
-//! can be cut.
+//! Sends a response in chunks. The bytes that a slow reader has not taken are counted and limited, and the response can
+//! be cut off.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -1,5 +1,5 @@
-//! One connection as the crowd sees it: whether it rests, and who keeps whom waiting. A reader that takes nothing of an
-//! answer that is ready for it overstays; so does a connection that rests too long.
+//! Tracks whether one connection is idle and which side is waiting. A connection times out if it idles too long, or if
+//! its client does not read a ready response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,5 +1,6 @@
-//! Everyone who is connected. When all places are taken, or all of one address, whoever rested longest makes room for the
-//! newcomer; when answers need memory, readers that have stopped reading do. Who keeps nobody waiting is never cut.
+//! The connection table limits open connections, in total and for each address. At a limit it closes the longest idle
+//! connection to admit a new one. When responses need memory, it closes clients that have stopped reading. It never
+//! cuts a client that keeps nobody waiting.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Which crash reports are asked for, as a query of a URL says it: the same for programs and for the page.
+//! Parses the URL query that filters crash reports, for both the API and the console.
 
 use crate::base::time;
 use crate::http::logs;

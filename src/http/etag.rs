@@ -1,4 +1,4 @@
-//! Whether a client has already what an ETag names.
+//! Checks whether a client already has the version that an ETag names.
 
 use axum::http::{HeaderMap, header};
 

@@ -1,6 +1,5 @@
-//! Where one HTTP/2 frame ends and the next begins, and how many of them ask for nothing but an answer (PING, SETTINGS).
-//! The HTTP/2 library answers each for as long as they come. Past a limit one is spoilt here before it is read, which
-//! makes the library say goodbye (GOAWAY) and close.
+//! Counts the HTTP/2 frames that only demand a reply (PING, SETTINGS), because the library answers them without limit.
+//! Past the limit it corrupts one before the library reads it. The library then sends GOAWAY and closes.
 
 use std::time::Instant;
 

@@ -1,7 +1,7 @@
-//! Where one HTTP/1 request ends and the next begins, read strictly. hyper is lenient where RFC 9112 allows it: it drops a
-//! `Content-Length` beside a `Transfer-Encoding`, merges repeated ones, takes a bare line feed for a line end. A proxy in
-//! front may be lenient in another way, and then the two disagree about whose bytes are whose (request smuggling). What
-//! is ambiguous is spoilt here before hyper reads it, which makes it answer 400 and close.
+//! Checks the boundaries of HTTP/1 requests strictly, to prevent request smuggling. hyper is lenient where RFC 9112
+//! allows: it drops a `Content-Length` beside a `Transfer-Encoding`, merges repeated ones and accepts a bare line feed.
+//! A proxy that is lenient in another way would see other boundaries. This module corrupts an ambiguous request before
+//! hyper reads it, so hyper answers 400 and closes.
 
 /// Bytes kept of a line: more than the longest name and number that matter.
 const LINE_BYTES: usize = 64;

@@ -1,6 +1,6 @@
-//! Listening sockets on their way from a worker to the next one, so that nobody is refused while another release starts. They
-//! wait in a pair of sockets, both ends of which every process of Ringfort has from the one that was started first; the kernel
-//! keeps what waits there open, and takes in connections meanwhile.
+//! Passes listening sockets to the next worker, so no client is refused while another release starts. The listeners
+//! wait inside a socket pair, whose two ends every Ringfort process inherits from the first. The kernel keeps them open
+//! and queues connections meanwhile.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -1,7 +1,7 @@
-//! The host that a request names. Over TLS the certificate proves who a browser talks to. Plain HTTP proves nothing: a
-//! page elsewhere may have its own name lead to a loopback address (DNS rebinding), and then its browser takes this node
-//! for a part of that page. So there only addresses, `localhost`, this node's name and the configured `names` are
-//! believed: an attacker's page has none of them for a name.
+//! Checks the host of a request, against DNS rebinding. Over TLS the certificate proves the server's identity. Over
+//! plain HTTP a foreign page can point its own name at a loopback address, and the browser then treats this node as
+//! that page's origin. So plain HTTP accepts only addresses, `localhost`, this node's name and the configured `names`.
+//! An attacker's page has none of those.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,7 +1,6 @@
-//! A lingering close: a connection that ends before all of its request was read, as after a refusal of a body that is
-//! too large, first lets the sender read the answer. Closed at once, with bytes unread, the kernel would answer the
-//! sender's next packet with a reset, and the answer would be lost on the way (RFC 9112 §9.6). A time limit for its
-//! beginning and for every head. And a word to those whose request cannot be read.
+//! A lingering close lets a client read the response to a request that was not read in full, such as an oversized one.
+//! After an immediate close the kernel would send a reset, and the response would be lost (RFC 9112 §9.6). This module
+//! also sets deadlines for the first bytes and for each request head, and answers malformed requests.
 
 use std::future::Future;
 use std::io;

@@ -1,4 +1,4 @@
-//! What is asked of the log, as a query of a URL says it: the same for programs and for the page.
+//! Parses the URL query that filters the log, for both the API and the console.
 
 use crate::base::id::NodeId;
 use crate::base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES};

@@ -1,5 +1,5 @@
-//! Requests that cannot be read. They never come to the gate: hyper refuses them by itself, with a head and nothing else.
-//! Here its answer gets what every refusal has.
+//! Adds the usual problem document to the response for a malformed request. hyper rejects those before the gate, with
+//! an empty body.
 
 use axum::http::StatusCode;
 

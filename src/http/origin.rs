@@ -1,5 +1,5 @@
-//! Whether a request comes from a page of our own. A browser sends the session's cookie along with whatever another page
-//! makes it send; who wrote that page is what it says in `Sec-Fetch-Site` or `Origin`, which no page can change.
+//! Checks that a request comes from one of our own pages. A browser sends the session cookie with requests from foreign
+//! pages too. `Sec-Fetch-Site` or `Origin` names the source, and no page can change them.
 
 use axum::http::{HeaderMap, HeaderName, Uri, header};
 

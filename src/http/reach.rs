@@ -1,5 +1,5 @@
-//! Tokens that are limited to a part of the data. Each row of the table says which data its address names; here that is
-//! compared with what the caller reaches, before the handler and the body. A row that says nothing is closed to them.
+//! Enforces tokens that are limited to part of the data. Each route declares which data its URL names. The check runs
+//! before the body is read and the handler starts. A route that declares nothing is closed to limited tokens.
 
 use axum::http::Uri;
 

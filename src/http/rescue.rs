@@ -1,6 +1,5 @@
-//! In front of a rescue console: the same listeners and the same questions as in front of a node (is it meant for us, who is
-//! calling, is that enough), of a door that knows operators only. What is in no table is what a node would serve: it is refused
-//! with a word that says where to go on.
+//! The gate of the rescue console uses the same listeners and checks as a node's: host, caller and access. It knows
+//! only operators. It refuses all other routes of a node, with a message that says where to go.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The table of routes: what is served, what it needs, how it is counted and described. Each face brings its rows, its
-//! router and what its refusals look like; here they become one, with the gate in front of everything.
+//! The route table gives each route its handler, required access, metric and summary. The API and the console each
+//! supply rows and an error format. This module joins them into one router behind the gate.
 
 use std::convert::Infallible;
 use std::sync::Arc;

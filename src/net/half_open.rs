@@ -1,4 +1,4 @@
-//! Who began a TCP connection to this machine and did not finish it: their packets arrive here, and the answers do not arrive there.
+//! Finds half-open TCP connections to this machine. They reveal peers whose packets arrive but who get no replies.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Whether anybody has an address on the networks of this machine, as the kernel knows from having asked.
+//! Reads the kernel's neighbour table to see whether any machine on a local network has an address.
 
 use std::fs::File;
 use std::io::Read as _;

@@ -1,9 +1,9 @@
-//! The nodes that this one speaks with: one listener, and to each known node one connection for each lane, dialled by who
-//! has something to say. Answers come back on the connection of their question. Who is known is who may speak: anybody
-//! else is refused, and who has no certificate reaches nothing but [`Inbox::guest`].
+//! The peer transport has one listener, and one connection for each lane to each known node. The sender dials, and a
+//! response returns on the connection of its request. Unknown nodes are refused. A caller without a certificate reaches
+//! only [`Inbox::guest`].
 //!
-//! Nothing here is retried or kept for later: what could not be said is dropped, and who asked is told. Queues are bounded
-//! (`base::limits`); gossip drops its oldest, the other lanes refuse.
+//! The transport never retries or stores a message. It drops what it cannot send and tells the caller. Queues are
+//! bounded (`base::limits`): a full gossip queue drops its oldest message, and the other lanes refuse new ones.
 
 use std::collections::BTreeMap;
 use std::io;

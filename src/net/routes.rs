@@ -1,4 +1,4 @@
-//! By which interface this machine sends to an address: one that a VPN or somebody's route took leads elsewhere.
+//! Finds the interface that leads to an address. This reveals a VPN or route that diverts the traffic.
 
 use std::fs::File;
 use std::io::Read as _;

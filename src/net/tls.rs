@@ -1,6 +1,6 @@
-//! Who is on the other side: TLS 1.3 with certificates of the cluster's authority that name cluster and node. Who dials
-//! knows whom it dials. Who listens also lets in callers without a certificate, as guests; a certificate that does not
-//! hold ends the handshake. Nothing is resumed: every connection is checked.
+//! Authenticates peers with TLS 1.3. The cluster's authority issues certificates that name cluster and node, and the
+//! dialler checks that it reached the intended node. The listener admits callers without a certificate as guests. An
+//! invalid certificate ends the handshake. Sessions never resume, so every connection is checked.
 
 use std::io;
 use std::sync::Arc;

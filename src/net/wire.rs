@@ -1,5 +1,5 @@
-//! Frames between nodes: how they are written, and what kinds there are. Reading is in [`decode`], the first words of a
-//! connection in [`hello`]. Pure.
+//! Defines and encodes the frames between nodes, without I/O. [`decode`] reads them, and [`hello`] defines the
+//! handshake.
 //!
 //! ```text
 //!  0  u32  length of all that follows          all numbers little-endian
@@ -9,11 +9,11 @@
 //!  …  u32  CRC32C of everything before and behind it
 //!  …       body
 //! ```
-//! What is longer than a frame is several, one directly behind the other: its beginning in frames of kind Part, and what is
-//! left in one of its own kind.
 //!
-//! The checksum finds what TLS cannot: a frame that was spoilt before it was sealed. This layout stays as it is for Hello
-//! and Refusal for ever, so that releases of all ages can tell each other why they do not understand each other.
+//! A long message spans consecutive frames. The last has the message's kind, and the others have the kind Part.
+//!
+//! The checksum detects corruption before encryption, which TLS cannot. This layout never changes for Hello and
+//! Refusal, so any two releases can tell each other why they are incompatible.
 
 use crate::base::checksum;
 use crate::base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};

@@ -1,5 +1,4 @@
-//! What a node knows of its wall clock (`proto::cluster::clock`), in `journal/clock`: written whole, synced, renamed, about
-//! once an hour.
+//! Stores the state of `proto::cluster::clock` in `journal/clock`. The file is replaced atomically about once an hour.
 
 use std::path::Path;
 use std::{fs, io};

@@ -1,6 +1,6 @@
-//! Crash reports as files: `crashes/ID.json`, each whole, synced and put there by its name; this node's own and those of
-//! others. Bounded for each node in number and bytes, the oldest go first. `ID.todo` beside one says that others are still
-//! to be given it. No part of the key space: what that is kept in may be what failed.
+//! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written atomically. Count and bytes
+//! are bounded for each node, and the oldest go first. `ID.todo` marks a report that peers still need. Reports stay
+//! outside the key-value store, because that may be what failed.
 
 use std::collections::BTreeSet;
 use std::io::Read;

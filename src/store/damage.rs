@@ -1,4 +1,4 @@
-//! What was met that cannot be read: counted where it is found, so that somebody is told of it.
+//! Counts unreadable data where it is found, so that it can be reported.
 
 use parking_lot::Mutex;
 

@@ -1,6 +1,5 @@
-//! The index: sorted places to sealed objects. It follows the journal and is never waited for on disk, except when
-//! what it holds is proven. [`fjall`] is the real one, [`memory`] its twin for tests and the
-//! simulator.
+//! The index maps sorted keys to sealed objects. It follows the journal, and only a proof of its content waits for its
+//! disk writes. [`fjall`] is the real index, and [`memory`] replaces it in tests.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;

@@ -1,9 +1,9 @@
-//! What a node has to remember of its part in the ring, besides data: the layout version that it has adopted, the slots
-//! that it has merged, and which owners may have missed something. One small file, `journal/marks`, written whole,
-//! synced, renamed: it changes with the layout and when an owner falls silent, not with writes.
+//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the owners that
+//! may have missed writes. The small file is replaced atomically when the layout changes or an owner falls silent, not
+//! with each write.
 //!
-//! Who missed what is kept coarsely, by node and partition, so that it is bounded whatever happens; the exact keys are
-//! in memory (`node::cluster::hints`).
+//! Missed writes are recorded by node and partition, which bounds the file. The exact keys are in memory
+//! (`node::cluster::hints`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,9 +1,9 @@
-//! What a node has to remember of journals, its own and those of others: `journal/memory`, written whole, synced, renamed.
-//! Of its own: their numbers, where the first life began that was in doubt about them, and a loss that is not made good yet.
-//! Of the others: how far theirs are durable (`proto::cluster::durability`), which changes with every write and is noted
-//! lazily.
+//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is replaced
+//! atomically. For this node's journals it holds their numbers, the start of the first run in doubt, and any loss not
+//! yet refilled. For peers it holds their durable positions. Those change with every write and are saved lazily.
 //!
-//! Where there is no such file, or it is damaged, the journals get new numbers: others, who remember the old ones, say so.
+//! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and report the
+//! difference.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -1,5 +1,5 @@
-//! Whether the directories of this node are still those that it opened: what is removed or renamed under a running node goes
-//! on to be written, and is found by nobody after its end. And whether single files are, that the next start needs.
+//! Detects directories that were removed or renamed under a running node. Writes to them would succeed, but the next
+//! start would not find them. It also checks the single files that the next start needs.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! The probation of a new release, by what devices see: it answers, is ready, reads, and has no more errors than it may; and it
-//! does not take ever more memory. It is asked through the control socket, as its owner would.
+//! Probation checks a new release as devices would see it. The release must answer, be ready, serve reads and stay
+//! within its error limit. Its memory must not keep growing. The checks use the control socket.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! What the supervisor says comes into the log that its worker keeps: the supervisor writes lines into the deck, one behind the
-//! other, and the worker reads them when it looks. Neither waits for the other. The deck is empty at first and no line has a
-//! zero byte in it, so the first one is where to read on.
+//! Passes the supervisor's log lines to the worker's log. The supervisor appends them to the crash buffer, and the
+//! worker polls it. Neither waits for the other. The buffer starts zeroed and no line has a zero byte, so the first
+//! zero marks the end.
 
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! How long a task keeps its thread busy: measured around each of its turns, two looks at the clock for each.
+//! Measures how long a task occupies its thread, with two clock readings for each poll.
 
 use std::any::Any;
 use std::future::Future;

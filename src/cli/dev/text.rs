@@ -1,4 +1,4 @@
-//! What `ringfort dev` says, for somebody who has never seen a node.
+//! The messages of `ringfort dev`, written for a first-time user.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Changes to one key: a new one, an edited value, one of several kept or several merged, a deletion. Every change says
-//! what its maker saw; where that is not what is there any more nothing is written, and the page shows both.
+//! Creates, edits or deletes one key, or resolves its siblings. Each change names the version that the user saw. If the
+//! key has changed since, nothing is written and the page shows both.
 
 use askama::Template;
 use axum::extract::{Request, State};

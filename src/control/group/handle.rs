@@ -1,4 +1,4 @@
-//! What other nodes ask this one on the control lane.
+//! Handles requests from peers on the control lane.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What is due from time to time: elections, the word of a leader whose disk is slow, the question how far the leader is,
-//! snapshots. And the end of the process where the group has ended by itself.
+//! Runs the periodic work of the group: elections, heartbeats of a leader with a slow disk, queries for the leader's
+//! progress, and snapshots. It ends the process if the group has stopped by itself.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! Who is in the group, as `proto::control::voters` decides: the leader brings it about, one change at a time.
+//! The leader changes the Raft membership one step at a time, as `proto::control::voters` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! A command on its way: to the leader, once; judged there against everything that is committed; logged only where it
-//! changes something; shown by this node before whoever gave it hears that it is done.
+//! Sends a command to the leader, once. The leader checks it against all committed state and logs it only if it changes
+//! something. This node shows the change before the caller gets the result.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

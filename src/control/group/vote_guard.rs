@@ -1,5 +1,6 @@
-//! Whether this node keeps what it promised as a voter (`proto::cluster::durability::VoteGuard`). Who finds out is the floor
-//! above: it asks the others what they remember of this node's journals.
+//! The vote guard stops a node from voting while it may have lost earlier votes or entries
+//! (`proto::cluster::durability::VoteGuard`). `node` detects such a loss by asking peers what they remember of this
+//! node's journals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

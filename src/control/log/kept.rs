@@ -1,5 +1,4 @@
-//! What the log keeps in memory: its entries since the last purge, each with its place in the journal, so that what the
-//! journal may forget is known.
+//! Holds the log entries since the last purge in memory. Their journal positions show which part of the journal can go.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;

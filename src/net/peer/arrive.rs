@@ -1,6 +1,5 @@
-//! Who calls: from a bare connection to a guest or an admitted node, and nothing in between. Until it is known which, a
-//! connection is an [`Arrival`], of which there are few, for a short time, with short frames, and which can do nothing but
-//! say its first words.
+//! Classifies an incoming connection as a guest or an admitted node. Until then it is an [`Arrival`], which can only
+//! perform the handshake. Arrivals are limited in number, duration and frame size.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! A question that waits for its answer. Dropped, it is forgotten.
+//! A pending call waits for its response. Dropping it forgets the request.
 
 use std::sync::Arc;
 use std::time::Duration;

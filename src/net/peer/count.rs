@@ -1,4 +1,4 @@
-//! What a node counts of its peers and of those who would be: for metrics and for support.
+//! Defines the counters of the peer transport, for metrics and support.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

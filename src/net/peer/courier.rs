@@ -1,5 +1,5 @@
-//! Couriers: a process of a node that has no store brings a report of how another process of it ended, and asks one
-//! question, which is to keep it. It shows the node's certificate; it is no lane and speaks for no life of the node.
+//! A courier connection delivers one crash report from a process without a store. It shows the node's certificate, but
+//! is not a lane and does not count as a run of the node.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

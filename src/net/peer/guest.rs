@@ -1,5 +1,4 @@
-//! Machines that are no nodes yet: what they can do here, which is to ask one question, and how a machine asks it
-//! elsewhere.
+//! A guest is a machine that has not joined yet. It may send one request. This file has both sides of that exchange.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;

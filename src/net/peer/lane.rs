@@ -1,5 +1,5 @@
-//! What this node says to one peer on one lane, and the questions that wait for their answers. What waits outlives neither
-//! a connection nor a call that nobody takes: it is dropped, and who asked is told whether it can have been heard.
+//! An outgoing lane holds the queued messages and pending calls for one peer. A closed connection or a failed dial
+//! drops them. Each caller learns whether its request may have arrived.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
-//! Which life of a peer is spoken with. Of a directory that was copied, or put back from an older copy, two machines can
-//! show one number; nobody may count both as one owner or one voter. The one that was started more often is spoken with,
-//! and every node decides that alike; the other is refused as long as that one was heard lately.
+//! Chooses between two machines that claim one node id, as after a directory was copied or restored. They must never
+//! both count as one owner or voter. Every node picks the one with more starts, and refuses the other until the winner
+//! falls silent.
 
 use tokio::sync::watch;
 

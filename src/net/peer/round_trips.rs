@@ -1,4 +1,5 @@
-//! How long the smallest question and its answer take on a connection: what the network does to everything else as well.
+//! Measures the round-trip time of a connection with the smallest request. That shows the delay that the network adds
+//! to all traffic.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! What an admitted node says to this one on one lane: messages are handed on as they come, questions are answered side by
-//! side.
+//! Serves one incoming lane of an admitted node. It passes messages on in order and answers requests concurrently.
 
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};

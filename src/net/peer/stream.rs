@@ -1,4 +1,4 @@
-//! A connection as frames: the first words one by one, then both directions at once.
+//! Reads and writes the frames of a connection: in turn during the handshake, then in both directions at once.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Why a peer was not reached the last time, told apart by what that says of its machine.
+//! Classifies the last failure to reach a peer by what it reveals about that machine.
 
 use std::{fmt, io};
 

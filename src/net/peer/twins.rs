@@ -1,4 +1,4 @@
-//! Two machines that show the number of one node: which of them is spoken with, and where both are, for people.
+//! Twins are two machines with one node id. This file records for operators where both are and which one is accepted.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,5 @@
-//! Frames that wait to be written to one connection, one behind the other in the bytes that will be written: the writer
-//! takes all that is there at once, and two buffers change places for ever. Pure.
+//! The send buffer holds the encoded frames for one connection. The writer takes all of them at once by swapping two
+//! buffers. It does no I/O.
 
 use crate::base::limits::{GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX};
 use crate::net::wire;

@@ -1,6 +1,6 @@
-//! From bytes as they arrive to frames, and from several frames to what was said in them. A length is judged as soon as it is
-//! known, also that of all parts together, and room for a body is made as the body arrives: a claimed length costs no
-//! memory. Who is not known says nothing in parts. Pure.
+//! Decodes bytes into frames and frames into messages, without I/O. It checks each length as soon as it is known,
+//! including the sum of all parts. It allocates as the body arrives, so a claimed length costs no memory. An unknown
+//! caller may not send parts.
 
 use crate::base::checksum;
 use crate::base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};

@@ -1,5 +1,5 @@
-//! The first words of a connection: which versions and features either side has, and for what the connection is. These
-//! layouts stay for ever; later releases may put more behind them, which is passed over. Pure.
+//! The handshake exchanges versions, features and the purpose of a connection. These layouts never change. Later
+//! releases may append bytes, which earlier ones skip.
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 features asked for   12 u64 features had   20 u8 purpose

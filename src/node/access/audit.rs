@@ -1,4 +1,4 @@
-//! The audit as the faces see it.
+//! Reads the audit log for the API and the console.
 
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
-//! Which certificate this node shows: the customer's where files are named, else its own, issued by the cluster's
-//! authority for every name and address that the node is reached by, and issued again before it ends or when they
-//! change. What is shown was checked: it parses, key and certificate fit, and it is valid now.
+//! Chooses the server certificate: the customer's if files are configured, else the node's own. The cluster's authority
+//! issues the node's own for all its names and addresses, and again before expiry or when those change. A certificate
+//! is served only if it parses, matches its key and is valid now.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

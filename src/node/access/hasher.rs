@@ -1,5 +1,4 @@
-//! Passwords become argon2id hashes and are checked against them; never more of that at once than memory and processor
-//! bear.
+//! Hashes and verifies passwords with argon2id. It limits concurrent hashing to protect memory and processor.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Operators as the rescue console knows them: what the control state says of those who have a password and may see how the
-//! node runs is kept in `identity/operators`, at the start and whenever it changes.
+//! Copies the operators to `identity/operators` for the rescue console, at the start and after each change. An operator
+//! is a user who has a password and may observe the node.
 
 use crate::base::limits::OPERATORS_EVERY;
 use crate::node::error::NodeError;

@@ -1,5 +1,5 @@
-//! Refused callers in the log: a few a minute with how many were left out, so that nobody fills a disk by knocking. Those with
-//! a token, and what devices are refused for other reasons, are counted as well: many of them are an alarm.
+//! Logs refused callers, a few a minute plus a count of the rest, so that they cannot fill the disk. It also counts
+//! refused tokens and other rejected requests of devices. Many of those raise an alarm.
 
 use std::net::IpAddr;
 use std::time::Instant;

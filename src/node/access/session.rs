@@ -1,6 +1,6 @@
-//! How people sign in: with name and password, with the claim code of a first run, with a one-time link. Guessing costs
-//! waits ([`crate::proto::access::throttle`]), unknown names take as long as known ones, and nobody is locked out for good: not
-//! from another address, and never from the node's own machine.
+//! Signs users in with a password, the claim code of a first run, or a one-time link.
+//! [`crate::proto::access::throttle`] slows down guessing. An unknown name takes as long as a known one. No lockout is
+//! total: another address still works, and the node's own machine always does.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What a node says of itself to the cluster: where it is, what it is called, where it stands and how much it takes.
+//! Announces this node's addresses, name, zone and weight to the cluster.
 
 use std::net::SocketAddr;
 

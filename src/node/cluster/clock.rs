@@ -1,4 +1,4 @@
-//! This node's wall clock as far as it is believed: the driver of `proto::cluster::clock`.
+//! Drives `proto::cluster::clock`, which decides how far to trust this node's wall clock.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Contact with the control plane: what only operators and admins may do needs it, so that a token that was removed does
-//! not live on in a node that is cut off. Everything else goes on without.
+//! Requires contact with the control group for actions of operators and admins. So a revoked token cannot act on a node
+//! that is cut off. All other requests work without contact.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

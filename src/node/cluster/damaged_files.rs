@@ -1,8 +1,8 @@
-//! Files of a node that are damaged or gone, at its start. Alone it refuses (ADR 8): nobody else has what is lost. Where every
-//! partition that it owns has other owners it goes on: the loss is noted first, then the files are kept under other names,
-//! what is whole in them is taken over, and the others give the rest (`node::cluster::durability`).
+//! Handles damaged or missing files at the start. A single node refuses to start, because no peer has the lost data
+//! (ADR 8). A node continues if all its partitions have other owners. It records the loss, renames the files and
+//! salvages their intact parts. Peers supply the rest (`node::cluster::durability`).
 //!
-//! Killed in between, the next start finds the note, and the files as they are or gone, and does the rest.
+//! If the node is killed midway, the next start finds the record and finishes the work.
 
 use std::path::Path;
 

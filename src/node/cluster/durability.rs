@@ -1,14 +1,14 @@
-//! Whether this node still has what it said it had, and what it does where it has not: the driver of
-//! `proto::cluster::durability`, and of the refill behind it (ADR 23). One task, from the start to the end of the process.
+//! Checks that this node still has all that it acked, and refills it if not (ADR 23). One task drives
+//! `proto::cluster::durability` for the life of the process.
 //!
 //! Invariants:
-//! - Before it is certain, the node is not [serving](Node::is_serving): it acks nothing, answers no read, mints nothing; and as
-//!   a voter it does nothing either. It says nothing of its journals.
-//! - It answers what it remembers of others in every state: so nodes that start together do not wait for each other.
-//! - A loss is on disk before anything is done about it, and until all of it is done. Whoever is killed in between goes on.
-//! - What counted as merged before the loss is struck out, durably, before the layout hears of the loss; the layout knows
-//!   that the node has lost what it had before it merges the first slot; and every slot is merged, durably, before it serves.
-//! - The journal has another number before the node says anything of it again.
+//! - A node in doubt is not [serving](Node::is_serving). It does not ack, answer reads, mint, vote or report journal
+//!   positions.
+//! - The node always answers what it remembers of its peers, so nodes that start together do not wait for each other.
+//! - A loss is on disk from before the refill until its end, so a killed node resumes.
+//! - The node durably clears its marks of merged partitions before it reports the loss to the layout. The layout
+//!   records the loss before the first partition is merged. All partitions are durably merged before the node serves.
+//! - The journal gets a new number before the node reports its position again.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Members that are not where the cluster takes them to be: somebody says where they are. Nothing is stored and no majority is
-//! needed; once a majority has found each other, each of them says itself where it is (`node::cluster::announce`).
+//! Reaches members that have moved, at addresses that the caller supplies. This stores nothing and needs no majority.
+//! Once a majority is connected, each member announces its own address (`node::cluster::announce`).
 
 use futures_util::future::join_all;
 use serde::Serialize;

@@ -1,5 +1,5 @@
-//! This node's part in the ring, looked after: it adopts what is decided, merges the slots that it is to own, says how far
-//! it is, gives up what others own now, and tells those who missed something. One task; what takes long, it starts.
+//! Keeps this node's data in step with the layout. It adopts each layout, pulls new partitions, reports progress, drops
+//! partitions that it no longer owns, and delivers hints. One task does this and spawns the long jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};

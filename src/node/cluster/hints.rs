@@ -1,6 +1,6 @@
-//! Who missed what, while this node wrote it: owners that were silent are told when they are back. Exact keys in memory, as
-//! long as they are few; on disk only which partitions they are in (`store::marks`), so that a start, or too many of them,
-//! lead to a comparison of those partitions and not to a loss. A hint never counts for an ack.
+//! Hints record which owners missed writes of this node, for delivery when they return. Memory holds the exact keys
+//! while they are few. The disk holds only their partitions (`store::marks`). So a restart or an overflow causes a
+//! comparison of those partitions and loses nothing. A hint never counts towards a quorum.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

@@ -1,5 +1,5 @@
-//! How a machine comes into a cluster: an invite on one side, a knock on the other. A node that is let in is given its
-//! number, its certificate, and the cluster's authority, so that it can let others in itself.
+//! Issues invites, and sends and answers join requests. An admitted node gets its id, its certificate and the cluster's
+//! authority, so it can admit others itself.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

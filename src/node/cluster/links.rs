@@ -1,5 +1,5 @@
-//! Who of those that are there is reached from here, and why the others are not: small messages may pass where large ones do
-//! not, or between others and not to this node.
+//! Tracks which live members this node can reach, and why it cannot reach the rest. A link may pass only small
+//! messages, or a member may be reachable only from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;

@@ -1,5 +1,5 @@
-//! Where a key is and what each of its owners holds of it, for people: this node asks all of them at once, and whoever does
-//! not answer in time is named with the reason. Values are not shown, and nothing is merged or repaired by looking.
+//! Shows the owners of a key and the state of each copy. It asks all owners at once, and names those that do not answer
+//! in time, with the reason. It shows no values and repairs nothing.
 
 use futures_util::future;
 use serde::Serialize;

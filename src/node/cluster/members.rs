@@ -1,5 +1,5 @@
-//! Who is in the cluster and who of them is there: the driver of `proto::cluster::member`, and what people see of it. It
-//! also keeps the lanes in step with who is admitted, and has the group choose its voters.
+//! Drives the failure detector `proto::cluster::member` and builds the member list for display. It also keeps the lanes
+//! in step with the admitted nodes, and has the control group choose its voters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

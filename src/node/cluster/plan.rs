@@ -1,6 +1,6 @@
-//! What operators order about who is in the cluster and who owns what: a plan that is looked at before it is committed, and
-//! nodes that leave, are removed or replaced. What follows from an order is decided where it is applied (ADR 20); here is
-//! what only a node can judge, which is whether enough voters would be left that are up.
+//! Carries out operators' orders to stage and commit a plan, and to let nodes leave, remove them or replace them. The
+//! control state decides the consequences (ADR 20). This file checks what only a node can see: whether enough live
+//! voters would remain.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

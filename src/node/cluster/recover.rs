@@ -1,6 +1,5 @@
-//! `ringfort recover control`: a survivor goes on alone after the majority of the voters is lost for ever. Its node does not
-//! run. Whoever can still be reached is asked first, and nothing is done where one of them knows more, or where those who
-//! are there are a majority.
+//! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters is lost for good.
+//! It first asks all reachable nodes. It does nothing if one of them knows more, or if a majority is still there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,10 +1,9 @@
-//! Anti-entropy on this node: what it holds of each partition is looked through (`survey`), compared with what the other
-//! owners hold, and made the same where it is not (`compare`); tombstones that nobody needs go (`tombstones`). Who is asked
-//! for what, and when, say the cores `proto::cluster::exchange`, `proto::cluster::merkle` and `proto::cluster::purge`; what
-//! others are answered, `answer`; what people see of it, `view`, and of all nodes, `nodes`.
+//! Runs anti-entropy on this node. `survey` scans each partition, `compare` repairs differences with other owners, and
+//! `tombstones` purges. `answer` serves the requests of peers. `view` and `nodes` report progress for this node and for
+//! all. The cores `exchange`, `merkle` and `purge` in `proto::cluster` make the decisions.
 //!
-//! Nothing is written down: after a start everything is looked through again. A hint, a handoff and a quorum read repair
-//! sooner; this finds what none of them knows of.
+//! Anti-entropy stores no state, so a start scans everything again. Hints, handoff and read repair act sooner, and
+//! anti-entropy finds what they miss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Who owns what, for people: the layout of every partition, how far a change of owners has come, and what this node still
-//! has to merge. What is staged and ordered is [`crate::node::cluster::plan`]'s.
+//! Builds the ring for display: the owners of each partition, the progress of transitions, and this node's pending
+//! transfers. [`crate::node::cluster::plan`] handles plans and orders.
 
 use serde::Serialize;
 

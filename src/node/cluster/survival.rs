@@ -1,4 +1,4 @@
-//! What the cluster survives, and what to do so that it survives more.
+//! Reports which failures the cluster survives, and the steps that would let it survive more.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

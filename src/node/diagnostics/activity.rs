@@ -1,6 +1,5 @@
-//! What all machines do, put together on the one that is asked: their requests over time, what changed meanwhile, and how
-//! much each bucket holds. It is asked for in the background while somebody watches, at most every few seconds, however many
-//! do.
+//! Collects request rates, changes and bucket sizes from all nodes. It refreshes in the background while somebody
+//! watches, at most every few seconds for any number of viewers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

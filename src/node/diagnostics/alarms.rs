@@ -1,5 +1,5 @@
-//! What is wrong, as this node sees it, and as all nodes do: the driver of `proto::diagnostics::alarm`. Looked at whenever
-//! somebody asks, and every second by who keeps the events.
+//! Drives `proto::diagnostics::alarm` and collects the alarms of all nodes. The checks run on each query, and every
+//! second from the event task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;

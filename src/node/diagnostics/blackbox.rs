@@ -1,7 +1,7 @@
-//! The black box (Armstrong: "N streams to N+1"): each node sends the tails of its books to its next two nodes of the
-//! committed layout, those of other zones first, which keep them as books of that node under `blackbox/peers/NODE/BOOK`.
-//! Where it goes on is the stamp of the last line that the other one has. What there is comes at once; a machine at rest has
-//! its figures to send.
+//! The black box keeps a node's logbooks on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
+//! to the next two nodes of the committed layout, preferring other zones. They store them under
+//! `blackbox/peers/NODE/BOOK`. Sending resumes at the stamp of the receiver's last line. New lines go out at once, and
+//! an idle machine still sends its figures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,5 +1,5 @@
-//! Crash reports at a node that runs: panics of its own are reported, reports that no peer has yet are delivered, those of
-//! others are kept, and any node answers for all.
+//! Handles crash reports on a running node. It reports the node's own panics, delivers reports that no peer has yet,
+//! and stores those of peers. Any node answers for the whole cluster. [`classify`] builds the reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
-//! A drill: lanes of a running node that are cut, and messages that are lost, as long as a file says so; and failures for
-//! real, one for each time that a word for it appears there. Only where an environment variable says which file; for tests
-//! and for operators who want to see what a cluster does.
+//! A drill injects faults into a running node, for tests and for operators. It is active only if an environment
+//! variable names its file. Lanes stay cut and messages are lost while the file says so. Each appearance of a failure's
+//! keyword causes that failure once.
 
 use std::collections::BTreeSet;
 use std::io::Read;

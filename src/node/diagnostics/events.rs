@@ -1,5 +1,5 @@
-//! What happened in the cluster, as far as this node sees it: the driver of `proto::diagnostics::event`. What is worth
-//! keeping goes to the timeline; here a restart begins anew, and who follows is told so.
+//! Drives `proto::diagnostics::event`: it watches the cluster and appends each event to the timeline. The event stream
+//! reads the timeline's tail in memory. A restart empties that tail, and followers learn that they missed events.
 
 use std::collections::BTreeMap;
 use std::fmt;

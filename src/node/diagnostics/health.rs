@@ -1,4 +1,4 @@
-//! What is wrong with this node right now: free space, the index's progress. Looked at every half second.
+//! Checks free disk space and the progress of the index every half second.
 
 use std::path::Path;
 

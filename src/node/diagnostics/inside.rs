@@ -1,6 +1,5 @@
-//! How a node is inside: its process, its threads, its tasks and how busy each was in the last minute, its files, its disk, and
-//! the configuration in force; of any node, from any node. Looking costs some reads of `/proc`, so it is done on a thread
-//! that may wait, and once a second at most, however many look.
+//! Reports the internals of any node: process, threads, tasks and their load in the last minute, files, disk and
+//! configuration. A report reads `/proc`, so it runs on a blocking thread and at most once a second.
 
 use std::collections::BTreeMap;
 use std::fs;

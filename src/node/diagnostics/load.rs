@@ -1,5 +1,5 @@
-//! What a node says of how it does: its disk, how busy it is, what comes to it, what it holds in short. Made with every
-//! sample of its history, so that nobody hears of it more often than people look.
+//! Builds the load report that a node sends to its peers: disk, load, incoming transfers and digests. It is built with
+//! each sample of the history, so it changes no more often than the displays do.
 
 use std::sync::atomic::Ordering;
 

@@ -1,6 +1,6 @@
-//! The log of this process: what `tracing` says goes to standard error, and as records through a bounded queue to a thread
-//! that owns the book `blackbox/log`. Who logs never waits for a disk; what did not go in is counted and told. One place in
-//! the code cannot fill it ([`crate::proto::diagnostics::flood`]); what is logged of which part can be changed for a time.
+//! Writes `tracing` events to standard error and to the logbook `blackbox/log`. A bounded queue feeds the writer
+//! thread, so logging never waits for the disk. Dropped lines are counted and reported.
+//! [`crate::proto::diagnostics::flood`] limits each call site. Operators can change the level of a target for a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;

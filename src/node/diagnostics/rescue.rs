@@ -1,6 +1,6 @@
-//! What is left of a node that fails at every start: a process that opens no store, no peers and no control plane, and tells
-//! operators what happened, what the machine says and how to go on. It reads the data directory and writes nothing in it but
-//! lines of its own log. Started by the supervisor in place of a worker ([`crate::node::diagnostics::supervisor`]).
+//! The rescue process replaces a worker that fails at every start ([`crate::node::diagnostics::supervisor`]). It tells
+//! operators what happened and what to do. It opens no store, peer connection or control group. It reads the data
+//! directory and writes only its own log lines there.
 
 use std::path::PathBuf;
 use std::sync::Arc;

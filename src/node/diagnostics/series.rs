@@ -1,6 +1,6 @@
-//! What happened lately, for people who watch: differences of the counters every five seconds for fifteen minutes, every
-//! minute for a day and every hour for a month, in rings of fixed size. Requests pay nothing for it: they count as before,
-//! one task looks. [`kept`] brings the longer ones over a restart.
+//! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a day and every hour
+//! for a month. Ring buffers of fixed size hold the differences. One task samples, so requests pay nothing. [`kept`]
+//! saves the longer series across restarts.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,8 @@
-//! The supervisor: starts the worker (the same binary), passes signals on, starts it again when it fails. One process
-//! group; the worker dies with its supervisor. No network, no store, no threads. Any end that is no
-//! stop in order becomes a crash report, which a courier takes to other nodes while the next worker starts (ADR 26). Where
-//! each start fails, a rescue console is served in place of a worker (see [`rescue`]).
+//! The supervisor starts the worker from the same binary, forwards signals and restarts it after a failure. Both share
+//! a process group, and the worker dies with the supervisor. The supervisor uses no network, store or threads.
+//!
+//! Every unclean exit becomes a crash report. A courier takes it to other nodes while the next worker starts (ADR 26).
+//! If every start fails, a rescue console replaces the worker (see [`rescue`]).
 
 use std::ffi::OsString;
 use std::io;

@@ -1,5 +1,5 @@
-//! What changed, kept on disk and put together from all nodes: the driver of `proto::diagnostics::timeline`. Entries are the
-//! events that matter for long; a full or slow disk never makes anybody wait, it makes this list shorter.
+//! Stores this node's events and merges those of all nodes with `proto::diagnostics::timeline`. The latest events stay
+//! in memory, and the lasting kinds also go to disk. A full or slow disk loses entries and blocks nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

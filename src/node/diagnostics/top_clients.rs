@@ -1,4 +1,4 @@
-//! Who asks most of this node: counted at the gate, told where the node has too much to do, and shown with what runs inside it.
+//! Counts requests by client at the gate. The busiest clients appear in reports of overload and on the runtime page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! Buckets as the faces see them.
+//! Creates, changes, lists and removes buckets for the API and the console.
 
 use crate::base::time;
 use crate::node::Node;

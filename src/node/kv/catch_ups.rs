@@ -1,5 +1,5 @@
-//! Questions to whoever leads the control state how far it is, shared by all that wait for the same answer: one at a time,
-//! however many ask. So a flood of wrong names is no flood of questions, and nobody is answered without one.
+//! Coalesces queries for the control leader's progress. One runs at a time, and all waiting requests share it. So a
+//! flood of unknown names causes no flood of queries, yet no request is answered without one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,5 @@
-//! Whether a data directory is a copy of another machine's: two nodes of one number would each ack what the other never sees.
+//! Detects a data directory that was copied from another machine. Two nodes with one id would each ack writes that the
+//! other never sees.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Which of its lives a node begins: a number that rises with every start.
+//! Numbers the runs of a node. The number rises with every start.
 
 use crate::base::time;
 use crate::store::marks::MarksFile;

@@ -1,4 +1,4 @@
-//! Which segments the next open needs, as the thread that owns the log tells whoever looks after them.
+//! Publishes which segments the next open needs, from the thread that owns the log to the code that watches the files.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};

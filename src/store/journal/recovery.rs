@@ -1,6 +1,6 @@
-//! From files to an open log, or a refusal. The rule: a bad group with a
-//! later group behind it is corruption, because that later group was only written once the bad one was durable;
-//! a bad last group is an unfinished write, is cut off whole and reported.
+//! Recovery opens a log from its files or refuses them. A bad group followed by a later one is corruption, because the
+//! later one was written only after the bad one was durable. A bad last group is an unfinished write. Recovery cuts it
+//! off whole and reports it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The first run: whoever can read this process's terminal or journal, or is its owner, knows a code that makes the
-//! first user. It is kept in memory only, and ends when there is a user.
+//! The claim code creates the first user. Only the owner of the process and readers of its terminal or journal can see
+//! it. It lives in memory and expires once a user exists.
 
 use crate::base::checksum;
 use crate::base::redact::Redacted;

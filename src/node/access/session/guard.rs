@@ -1,4 +1,4 @@
-//! Waits for those who guess, and the entries in the audit that tell of them: a few a minute, however many guess.
+//! Throttles failed sign-ins and records them in the audit log, in at most a few entries a minute.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,4 +1,4 @@
-//! A slot of a node that lost what it had, before it is merged: what it still holds may be deleted and purged by now.
+//! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and purged elsewhere.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -1,7 +1,7 @@
-//! This node as a source of a slot: pages of what it holds of it, for a node that is to own it.
+//! Serves pages of a partition to its new owner.
 //!
-//! A list of owners is longer than most buckets' `n`, and a node that comes is within the first `n` for some buckets only.
-//! It gets those (`Slot::gives`). Whatever would make it an owner of another one is a transition, in which it asks again.
+//! A preference list is longer than most buckets' `n`, so the new owner may be within the first `n` for only some
+//! buckets. It gets only those (`Slot::gives`). Owning another bucket takes a transition, in which it asks again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};

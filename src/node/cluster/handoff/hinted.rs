@@ -1,5 +1,5 @@
-//! What an owner missed, told to it when it is back: the keys that are known, and what differs in partitions of which only
-//! that is known.
+//! Hinted handoff sends a returning owner the keys that it missed. If a hint names only a partition, the two nodes
+//! compare that partition.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

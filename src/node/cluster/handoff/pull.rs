@@ -1,4 +1,4 @@
-//! One slot on its way here: the driver of `proto::cluster::handoff`.
+//! Pulls one partition to this node by driving `proto::cluster::handoff`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

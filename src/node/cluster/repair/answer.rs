@@ -1,4 +1,4 @@
-//! This node as the other owner of a comparison: what it holds of what both own, in short.
+//! Answers a peer's comparison with digests of the data that both nodes own.
 
 use std::ops::ControlFlow;
 

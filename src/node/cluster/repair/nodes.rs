@@ -1,5 +1,4 @@
-//! What this node holds in short, for the others, and what each of them says that it holds: by this one sees from any node
-//! whether all of them agree.
+//! Computes this node's digests and collects those of its peers, so any node can show whether all agree.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

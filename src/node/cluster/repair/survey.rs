@@ -1,5 +1,5 @@
-//! Partitions looked through, one after the other: what is in them, for the comparison with others, and whether it can be
-//! read at all. Those that were written to come first, the rest once a day.
+//! Scans one partition at a time, to summarise it for comparisons and to find unreadable data. Partitions with new
+//! writes come first. The others are scanned once a day.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

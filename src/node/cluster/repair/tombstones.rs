@@ -1,5 +1,5 @@
-//! Tombstones that nobody needs any more: the driver of `proto::cluster::purge`, and this node as a member that is asked.
-//! The first owner of a partition begins, as all members have to be there anyway.
+//! Drives `proto::cluster::purge` and answers the purge requests of peers. The first owner of a partition starts a
+//! purge. No fallback is needed, because all members must be up anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

@@ -1,5 +1,4 @@
-//! Whether the owners of each partition hold the same, as far as this node knows, and what every node says of itself: plain
-//! values for faces.
+//! Reports whether the owners of each partition agree, from this node's comparisons and each node's own report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

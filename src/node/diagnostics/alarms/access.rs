@@ -1,4 +1,4 @@
-//! Many who are refused: a token was taken away or has ended, or devices were given a wrong one.
+//! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the devices.
 
 use crate::node::Node;
 use crate::proto::diagnostics::alarm::Finding;

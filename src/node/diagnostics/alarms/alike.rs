@@ -1,4 +1,4 @@
-//! What every machine says of itself at once: something that they share is a likelier cause than the same accident on each.
+//! Detects an alarm that all machines raise at once. A shared cause is then likelier than the same accident on each.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! What was configured last and is not in force.
+//! Detects that the latest configuration is not in force.
 
 use crate::node::Node;
 use crate::proto::diagnostics::alarm::Finding;

@@ -1,5 +1,5 @@
-//! What others say of themselves, in short, as it comes with their news: it is known at once and without asking, and is all
-//! there is where a node cannot be asked any more.
+//! Reads the alarm codes that peers send by gossip. They need no request, and are the only source once a peer stops
+//! answering.
 
 use std::collections::BTreeMap;
 

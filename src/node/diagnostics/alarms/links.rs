@@ -1,4 +1,4 @@
-//! Links to others that are there: broken, slow, or there only now and then.
+//! Detects broken, slow and flapping links to live members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Who is not there, and what is known of why.
+//! Detects members that are down, and gives the known cause.
 
 use crate::base::id::NodeId;
 use crate::base::limits::UNHEARD_DOUBT;

@@ -1,4 +1,5 @@
-//! What this process lacks: files that it may open, threads, memory, its processor, and the program that it was started from.
+//! Detects a shortage of file descriptors, threads, memory or processor time, and a program file that was replaced or
+//! removed.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Where too few are there: owners of data, voters of the control plane. Each names those that are missing.
+//! Detects that too few owners or voters are up. Each alarm names the missing nodes.
 
 use std::collections::BTreeSet;
 

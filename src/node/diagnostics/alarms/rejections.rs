@@ -1,5 +1,5 @@
-//! Much of what devices ask is refused: most of the time something else is an alarm as well, and this one says what it does to
-//! those out there. Where nothing else is, it says what is refused, and who asks.
+//! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
+//! effect. Otherwise it names the requests and their clients.
 
 use crate::node::Node;
 use crate::proto::diagnostics::alarm::Finding;

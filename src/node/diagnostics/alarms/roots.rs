@@ -1,4 +1,4 @@
-//! Directories of this node that are not those any more that it opened.
+//! Detects directories that were removed or replaced after this node opened them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

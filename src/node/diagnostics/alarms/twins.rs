@@ -1,4 +1,4 @@
-//! Two machines with the number of one node: where both are, as far as this one knows.
+//! Reports two machines with one node id, and their addresses as far as known.
 
 use crate::net::peer::twins::Twin;
 use crate::node::Node;

@@ -1,6 +1,5 @@
-//! The book of figures: every ten seconds a line of what explains an end ([`crate::proto::diagnostics::figures`]), under
-//! `blackbox/figures`, which the black box sends to those who keep it. A disk that is full or slow makes the book shorter and
-//! nobody wait.
+//! Writes a sample of [`crate::proto::diagnostics::figures`] to `blackbox/figures` every ten seconds. The black box
+//! copies it to peers. A full or slow disk loses samples and blocks nothing.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! Whose books this node keeps, and who keeps those of a node: how much it is, how much it may be, and how new.
+//! Reports which nodes hold whose black box, with the size, limit and age of each copy.
 
 use std::collections::BTreeMap;
 use std::fs;

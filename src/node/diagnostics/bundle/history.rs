@@ -1,5 +1,5 @@
-//! Which bundle went when to whom. The audit has it. A cluster without a majority has no audit, and that is when bundles are made:
-//! then the machine notes it in a file of its own.
+//! Records which bundle went to whom and when, in the audit log. Bundles are often made when the cluster has no
+//! majority and cannot write that log. The machine then uses a local file.
 
 use std::fs;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! The last look before a bundle may go: whether any secret that this machine knows is in it, as it is, or in hex, base64 or as
-//! part of an address; and whether anything looks like a token.
+//! Scans a bundle for secrets before it may leave. It looks for every secret that this machine knows, as plain text,
+//! hex, base64 or part of a URL. It also looks for anything shaped like a token.
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,5 @@
-//! Last words: a process that is about to end itself tells its peers why, within a fixed short time, and ends then whether
-//! anybody heard it or not. And what this node knows of why another one is down: its last words, the report about its end,
-//! or that it vanished without either.
+//! A process that is about to exit sends the reason to its peers. It exits after a short fixed time, whether or not
+//! they received it. This file also tracks why a peer is down: its last words, its crash report, or neither.
 
 use std::collections::BTreeMap;
 use std::sync::{OnceLock, mpsc};

@@ -1,5 +1,4 @@
-//! Crash reports of the whole cluster, as any node shows them: all are asked, what several keep is one, and who did not
-//! answer is named.
+//! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not answer.
 
 use std::collections::BTreeMap;
 

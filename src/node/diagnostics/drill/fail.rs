@@ -1,5 +1,5 @@
-//! Failures for real, on order: each ends the process, or something in it, in the way that its word says, so that what
-//! reports and what takes over can be seen at work. `WORD@NODE` is for one node, `WORD` for every one that reads the file.
+//! Causes real failures of the process or a part of it, to exercise reporting and takeover. `WORD@NODE` addresses one
+//! node, and `WORD` every node that reads the file.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! A task that fails as long as the drill's file says `panic-kept`: to see at work what starts it again, and what takes
-//! over where that does not help.
+//! A task panics while the drill file says `panic-kept`. This exercises task restarts, and the takeover when they do
+//! not help.
 
 use std::path::PathBuf;
 

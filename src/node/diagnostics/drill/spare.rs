@@ -1,5 +1,5 @@
-//! Parts that a drill turns off as long as its file says so, to see what they cost and what comes without them: `no-box` the
-//! black box, `no-seats` the looks at who should vote.
+//! Turns parts off while the drill file says so, to show their cost and the effect of their absence. `no-box` stops the
+//! black box, and `no-seats` the choice of voters.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,4 +1,4 @@
-//! Single files that are taken away under a running node. It still has what is in them for as long as it runs.
+//! Detects files that were removed under a running node. The node still has their content until it stops.
 
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::alarm::code::Code;

@@ -1,4 +1,4 @@
-//! What `tracing` says becomes a record. Fields whose names are those of secrets are never written.
+//! Converts `tracing` events into log records. It never writes a field that is named like a secret.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! The log of all nodes as one: any node is asked, asks every other, and merges what they say in causal order. The lines of a
-//! node that does not answer come from the black box of whoever keeps it, and it is said so.
+//! Merges the logs of all nodes in causal order, on any node. The lines of a silent node come from its black box and
+//! are marked as such.
 
 use std::collections::BTreeMap;
 

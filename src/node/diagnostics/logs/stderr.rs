@@ -1,5 +1,5 @@
-//! Standard error, which may be a pipe that nobody reads: a log must not stop a node, so what does not go in at once is left
-//! out there and counted. It is in the book all the same.
+//! Writes log lines to standard error without blocking, because an unread pipe must not stop the node. Lines that do
+//! not fit are dropped and counted. The logbook still has them.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};

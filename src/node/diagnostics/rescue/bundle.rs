@@ -1,5 +1,5 @@
-//! The file for support of a machine that fails at every start: what its own files tell. The machines beside it, where there are
-//! any, put more into theirs; of a machine alone this is all that can leave the site.
+//! Builds a support bundle from the files of a machine that fails at every start. A bundle from a healthy peer has
+//! more, but a single machine has only this one.
 
 use std::sync::Arc;
 

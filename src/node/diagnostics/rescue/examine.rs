@@ -1,5 +1,5 @@
-//! Everything stored is read and checked, at an operator's wish: on a thread of its own, for a while at most, with its progress
-//! to be looked at. What it does is [`crate::node::diagnostics::doctor::offline`]'s; nothing is changed.
+//! Runs [`crate::node::diagnostics::doctor::offline`] over all stored data when an operator asks. The check has its own
+//! thread and a time limit, and reports its progress. It changes nothing.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! A node as its data directory shows it, with nothing of it running: why it ended, what its log says, what of the disk is
-//! wrong at a first look, and what to do. Reads only. The same for a rescue console and for a command line on a stopped node.
+//! Summarises a stopped node from its data directory: why it ended, its log, obvious disk problems and advice. It only
+//! reads. The rescue console and the command line both use it.
 
 use std::io;
 use std::path::PathBuf;

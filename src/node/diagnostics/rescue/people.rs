@@ -1,5 +1,5 @@
-//! Who gets in to a rescue console: operators with the passwords that they had when the node ran last, with the same waits for
-//! those who guess. Sessions live in memory and end with the process.
+//! Signs operators in to the rescue console, with their passwords from the node's last run and the usual throttling.
+//! Sessions live in memory and end with the process.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

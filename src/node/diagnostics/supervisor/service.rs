@@ -1,4 +1,4 @@
-//! What systemd is told of this process, where it started it (`sd_notify(3)`).
+//! Notifies systemd of this process's state, if systemd started it (`sd_notify(3)`).
 
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;

@@ -1,5 +1,5 @@
-//! One worker as its supervisor sees it from outside: its flight deck, whether its runtime turns, what it uses, and its
-//! report when it has ended.
+//! Watches one worker from outside: its crash buffer, the progress of its runtime and its use of resources. Builds the
+//! crash report when the worker ends.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! What this node holds of some partitions, in one order of keys, dead and alive: for a list of its own, or for another
-//! node that makes one. Blocking; whoever asks does so from a thread of its own.
+//! Scans this node's copy of some partitions in key order, including tombstones, for its own list or a peer's. The scan
+//! blocks, so callers run it on a separate thread.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};

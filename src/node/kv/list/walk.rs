@@ -1,6 +1,6 @@
-//! A list over its owners: asks as many of each partition's as a read needs, this node first, and merges what they tell.
-//! Where one of them is silent, cannot read something or knows a newer layout, the list begins again behind the last key
-//! that was complete, with others or by the newer layout. Owners are asked again only when there is nobody else.
+//! Builds a list from a read quorum of each partition, this node first. An owner may fall silent, fail to read or know
+//! a newer layout. The list then resumes after the last complete key, with other owners or the newer layout. It retries
+//! an owner only if no other is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
