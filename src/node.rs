@@ -16,7 +16,7 @@ use crate::base::redact::Redacted;
 use crate::control::consensus::Consensus;
 use crate::control::group::Group;
 use crate::net::interfaces;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::node::access::certificate::Authority;
 use crate::node::access::refusals::Refusals;
 use crate::node::access::session::SignIns;
@@ -171,7 +171,7 @@ struct Cluster {
     past: Mutex<Past>,
     figures: Mutex<Figures>,
     /// Nodes of which there are two: when that was seen last, and how.
-    twins: Mutex<BTreeMap<NodeId, (Instant, Twin)>>,
+    twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// Where this node says that others reach it.
     said_at: Mutex<Vec<String>>,
 }

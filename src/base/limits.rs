@@ -286,7 +286,7 @@ pub const DRAIN_REASON_BYTES_MAX: usize = 200;
 /// Nodes of a cluster that are not removed: gossip and layout are made for tens, and a list of owners has nine.
 pub const NODES_MAX: usize = 64;
 /// Removed nodes that are remembered by name; their ids are not given again in any case.
-pub const GRAVES_MAX: usize = 256;
+pub const REMOVED_NODES_MAX: usize = 256;
 /// Addresses at which one node is reached: those of a machine with several networks, inside and outside.
 pub const NODE_ADDRESSES_MAX: usize = 8;
 /// Bytes of one: the longest DNS name, a colon and a port, and room for brackets and a zone.

@@ -49,7 +49,7 @@ impl Held {
 ///
 /// # Errors
 /// [`NodeError::Busy`].
-pub async fn take_place(node: &Node, request: &mut Request) -> Result<Held, NodeError> {
+pub async fn take_slot(node: &Node, request: &mut Request) -> Result<Held, NodeError> {
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
         if let Ok(permit) = node.enter() {

@@ -24,7 +24,7 @@ use crate::node::diagnostics::drill;
 use crate::node::diagnostics::telemetry::Operation;
 use crate::proto::access::audit::Via;
 use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::alarm::judge::Shut;
+use crate::proto::diagnostics::alarm::judge::TokenRefusal;
 use crate::proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
 /// Milliseconds since the node had contact with the control plane, at least; there where that is longer than it should be.
@@ -140,7 +140,7 @@ impl Gate {
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
             Ok(Entrance::Counted) => {
-                admission::take_place(&gate.node, &mut request).await.map(Some).map_err(Problem::from)
+                admission::take_slot(&gate.node, &mut request).await.map(Some).map_err(Problem::from)
             }
             Err(problem) => Err(problem),
         };
@@ -210,7 +210,7 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
         }
     };
     if is_for_devices(need) {
-        node.note_asker(&caller);
+        node.note_caller(&caller);
     }
     request.extensions_mut().insert(caller);
     enough?;
@@ -262,7 +262,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
         return Ok(Caller::anonymous(from));
     }
     if headers.contains_key(header::AUTHORIZATION) {
-        let shut = || node.refusals().note_token(Shut::Unknown, from);
+        let shut = || node.refusals().note_token(TokenRefusal::Unknown, from);
         let bearer = bearer(headers).ok_or_else(|| {
             shut();
             unauthorized("this needs a token: `Authorization: Bearer …`")
@@ -274,7 +274,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     }
     let Some(secret) = cookie::read(headers, secure, node.who().cluster) else {
         if is_for_devices(need) {
-            node.refusals().note_token(Shut::Missing, from);
+            node.refusals().note_token(TokenRefusal::Missing, from);
         }
         return Err(unauthorized("this needs a token: `Authorization: Bearer …`"));
     };
@@ -300,7 +300,7 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
 fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
     let Route { method, path, need, .. } = route;
     if caller.via == Via::Token {
-        node.refusals().note_token(Shut::NotEnough, caller.from);
+        node.refusals().note_token(TokenRefusal::NotEnough, caller.from);
     }
     if let Some(dropped) = node.refusals().not_enough.admit(time::mono()) {
         let (caller, via) = (&*caller.name, caller.via);

@@ -29,7 +29,7 @@ use crate::net::peer::lives::Lives;
 use crate::net::peer::serve::InLane;
 use crate::net::peer::stream::Ended;
 use crate::net::peer::trouble::Trouble;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::net::task::Tasks;
 use crate::net::tls::{PeerIdentity, PeerTls};
 use crate::net::wire::Lane;
@@ -107,7 +107,7 @@ pub trait Inbox: Send + Sync + 'static {
     fn may_speak(&self, node: NodeId) -> bool;
 
     /// There are two of a node, which may be this one itself.
-    fn twin(&self, twin: Twin);
+    fn twin(&self, twin: DuplicateNode);
 
     /// Why a node that is not known here is let in never again, in words for it; none where it may be some day.
     fn removed(&self, _node: NodeId) -> Option<String> {

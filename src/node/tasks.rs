@@ -271,13 +271,15 @@ impl Node {
 
     async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
         let within = CONTROL_PATIENCE + CONTROL_COMMIT_WAIT;
-        let (steady_ms, left_ms, ask) = (time::steady_ms().0, time::millis(within), Request::Task(Box::new(request)));
-        let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.stamp(), ask }.encode();
+        let (steady_ms, left_ms, request) =
+            (time::steady_ms().0, time::millis(within), Request::Task(Box::new(request)));
+        let body =
+            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }.encode();
         let mut answer = self.ask(leader, Lane::Requests, body, within);
         // A frozen leader never answers, and heartbeats must reach its successor in time.
         while self.0.consensus.leader().is_none_or(|now| now == leader) {
             match timeout(CONTROL_TICK, &mut answer).await {
-                Ok(Ok(ResponseFrame { tell: Response::Task(response), .. })) => return *response,
+                Ok(Ok(ResponseFrame { response: Response::Task(response), .. })) => return *response,
                 Ok(_) => break,
                 Err(_not_yet) => {}
             }

@@ -199,7 +199,7 @@ pub struct RequestFrame {
     pub floor: u64,
     /// When it was asked, as a hybrid stamp: what the asked node logs afterwards is later.
     pub stamp: u64,
-    pub ask: Request,
+    pub request: Request,
 }
 
 /// Why a node does not do what it was asked.
@@ -291,7 +291,7 @@ pub struct ResponseFrame {
     pub purged: Option<Stamp>,
     /// When it was answered, as in a [`RequestFrame`].
     pub stamp: u64,
-    pub tell: Response,
+    pub response: Response,
 }
 
 /// Why nothing was stored, as it is told to the node that forwarded a write.
@@ -380,12 +380,12 @@ macro_rules! travels {
     };
 }
 
-travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = &frame.ask {
+travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = &frame.request {
     object.len() + 64
 } else {
     0
 });
-travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = &frame.tell {
+travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = &frame.response {
     object.len()
 } else {
     0
@@ -410,7 +410,7 @@ impl RequestFrame {
     /// The slot that it is about; `None` where a place is not one, and where it is about many.
     #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
-        match &self.ask {
+        match &self.request {
             Request::Merge { place, .. }
             | Request::Digest { place }
             | Request::Object { place }
@@ -442,13 +442,13 @@ mod tests {
     fn a_word_is_read_as_it_was_said_and_no_other_is() {
         let place = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
         let object = Object::default();
-        let ask = Request::Merge { place: WireKey::from(&place), object: Sealed::of(&place, &object), round: 3 };
-        let question = RequestFrame { epoch: 1, view: 2, steady_ms: 3, left_ms: 4, floor: 5, stamp: 6, ask };
+        let request = Request::Merge { place: WireKey::from(&place), object: Sealed::of(&place, &object), round: 3 };
+        let question = RequestFrame { epoch: 1, view: 2, steady_ms: 3, left_ms: 4, floor: 5, stamp: 6, request };
         let bytes = question.encode();
         assert_eq!(RequestFrame::decode(&bytes), Ok(question.clone()));
         assert_eq!(question.partition(), Some(place.partition()));
         assert!(ResponseFrame::decode(&bytes).is_err(), "a question is no answer");
-        let Request::Merge { object: sealed, .. } = &question.ask else { unreachable!() };
+        let Request::Merge { object: sealed, .. } = &question.request else { unreachable!() };
         assert_eq!(sealed.open(&place), Ok(object));
         let other = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
         assert!(sealed.open(&other).is_err(), "sealed for its place");
@@ -459,10 +459,10 @@ mod tests {
             floor: 3,
             purged: None,
             stamp: 4,
-            tell: Response::Received,
+            response: Response::Received,
         };
         assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-        let asked = RequestFrame { ask: Request::Where { place: WireKey::from(&place) }, ..question };
+        let asked = RequestFrame { request: Request::Where { place: WireKey::from(&place) }, ..question };
         assert_eq!(asked.partition(), Some(place.partition()));
         assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
         let told = Response::Where(Holding::Object { digest: 1, size: 2, values: 3 });
@@ -473,7 +473,7 @@ mod tests {
             floor: 3,
             purged: Some(Stamp(4)),
             stamp: 5,
-            tell: told,
+            response: told,
         };
         assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
         for cut in 0..bytes.len() {

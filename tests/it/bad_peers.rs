@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ringfort::base::codec::Blob;
 use ringfort::base::id::{BucketId, NodeId, OpId};
-use ringfort::net::peer::twins::Twin;
+use ringfort::net::peer::twins::DuplicateNode;
 use ringfort::net::peer::{CallError, Inbox, Peers, Settings};
 use ringfort::net::tls::PeerIdentity;
 use ringfort::net::wire::Lane;
@@ -132,7 +132,7 @@ impl Inbox for RecordingInbox {
         false
     }
 
-    fn twin(&self, _twin: Twin) {}
+    fn twin(&self, _twin: DuplicateNode) {}
 }
 
 impl Evil {
@@ -166,11 +166,11 @@ impl Evil {
             keyed: false,
             w: None,
         };
-        let ask = Request::Forward(Box::new(forwarded));
-        let question = RequestFrame { epoch, view: 0, steady_ms: 0, left_ms: 5_000, floor: 0, stamp: 0, ask };
+        let request = Request::Forward(Box::new(forwarded));
+        let question = RequestFrame { epoch, view: 0, steady_ms: 0, left_ms: 5_000, floor: 0, stamp: 0, request };
         let body = question.encode();
         let answer = self.peers.call(NodeId(to), Lane::Requests, &body, Duration::from_secs(10)).await?;
-        Ok(ResponseFrame::decode(&answer).unwrap().tell)
+        Ok(ResponseFrame::decode(&answer).unwrap().response)
     }
 }
 

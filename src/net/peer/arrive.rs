@@ -21,7 +21,7 @@ use crate::net::peer::courier::Courier;
 use crate::net::peer::guest::UnauthenticatedPeer;
 use crate::net::peer::serve::Admitted;
 use crate::net::peer::stream::{Ended, Stream};
-use crate::net::peer::twins::{Met, Twin};
+use crate::net::peer::twins::{DuplicateNode, Met};
 use crate::net::peer::{Shared, stream};
 use crate::net::tls;
 use crate::net::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
@@ -233,7 +233,7 @@ impl Arrival {
 
     fn find(&self, shared: &Arc<Shared>, hello: &Hello) -> Result<Found, (Count, Reason, String)> {
         if self.certified == Some(shared.node) {
-            shared.inbox.twin(Twin::Called { from: self.from.ip() });
+            shared.inbox.twin(DuplicateNode::Called { from: self.from.ip() });
             return Err((Count::SameNode, Reason::SameNode, format!("this is node {} already", shared.node)));
         }
         if let Err(text) = shared.versions.agree(&hello.versions) {

@@ -18,7 +18,7 @@ use crate::net::peer::count::Count;
 use crate::net::peer::lane::OutLane;
 use crate::net::peer::stream::{Ended, Reader, Stream};
 use crate::net::peer::trouble::Trouble;
-use crate::net::peer::twins::{Met, Twin};
+use crate::net::peer::twins::{DuplicateNode, Met};
 use crate::net::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::net::resolve::ResolveError;
 use crate::net::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
@@ -210,7 +210,7 @@ async fn introduce(
                 shared.inbox.is_removed(peer.node, &refusal.text);
             }
             if refusal.reason == Reason::SameNode {
-                shared.inbox.twin(Twin::Fenced { by: peer.node, why: refusal.text.clone() });
+                shared.inbox.twin(DuplicateNode::Fenced { by: peer.node, why: refusal.text.clone() });
             }
             return Err(DialError::Refused(refusal));
         }

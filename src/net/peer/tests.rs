@@ -14,7 +14,7 @@ use crate::base::checksum;
 use crate::base::id::{ClusterId, NodeId};
 use crate::base::redact::Redacted;
 use crate::net::peer::count::Count;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::net::peer::{Inbox, LaneState, Peers, Settings};
 use crate::net::tls::PeerIdentity;
 use crate::net::wire::Lane;
@@ -81,7 +81,7 @@ impl Authority {
 /// What came to a node; answers questions by what they say.
 struct Tray {
     messages: Mutex<Vec<(NodeId, Lane, Vec<u8>)>>,
-    twins: Mutex<Vec<Twin>>,
+    twins: Mutex<Vec<DuplicateNode>>,
     /// Questions that begin with `wait` take one of these.
     let_go: Semaphore,
     waiting: watch::Sender<usize>,
@@ -123,7 +123,7 @@ impl Inbox for Tray {
         node.0 >= 100
     }
 
-    fn twin(&self, twin: Twin) {
+    fn twin(&self, twin: DuplicateNode) {
         self.twins.lock().push(twin);
     }
 }

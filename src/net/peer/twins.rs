@@ -39,7 +39,7 @@ impl fmt::Display for Met {
 
 /// There are two of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Twin {
+pub enum DuplicateNode {
     /// Of another node; one of them is refused here.
     Refused {
         node: NodeId,
@@ -71,7 +71,7 @@ impl Shared {
         let listens = listens.filter(|listens| Some(*listens) != before).map(Met::At);
         let other = listens.or_else(|| peer.calls_from().map(Met::From));
         let place = other.map(|other| format!("at {other} and ")).unwrap_or_default();
-        self.inbox.twin(Twin::Refused { node, there: there.or_at(before), other });
+        self.inbox.twin(DuplicateNode::Refused { node, there: there.or_at(before), other });
         Err(format!("a later start of node {node} is {place}spoken with: its directory was copied, or put back"))
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
 use crate::base::time;
 use crate::node::Node;
-use crate::proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, Shut};
+use crate::proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use crate::proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
 
 /// Refusals of one kind.
@@ -31,7 +31,7 @@ pub struct Refusals {
 
 impl Refusals {
     /// A token did not open what somebody there asked for.
-    pub fn note_token(&self, why: Shut, from: Option<IpAddr>) {
+    pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
         tokens.note(why, from, time::steady_ms().0);
     }

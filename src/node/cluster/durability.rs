@@ -129,7 +129,7 @@ fn reach(own: Own, opened: u64, group: u64) -> Reach {
 
 impl Node {
     /// What this node says of itself.
-    pub(in crate::node) fn standing(&self) -> Option<DurablePositions> {
+    pub(in crate::node) fn durable_positions(&self) -> Option<DurablePositions> {
         let stand = &self.0.cluster.stand;
         // First how far it is: what becomes durable later is said later.
         let (data, control) = (self.0.store.journal().durable_group(), self.0.consensus.durable_group());
@@ -145,7 +145,7 @@ impl Node {
     }
 
     /// Another node says how far its journals are durable.
-    pub(in crate::node) fn hear_standing(&self, from: NodeId, said: DurablePositions) {
+    pub(in crate::node) fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
         if let Some(refuted) = self.0.cluster.stand.memory.hear(from, said) {
             tracing::warn!(%from, "this node speaks of less than it had before; it is told");
             self.say(from, &Notice::YouHad(refuted));
@@ -293,10 +293,10 @@ impl Keeper {
             let steady_ms = time::steady_ms().0;
             let stamp = node.stamp();
             let question =
-                RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, ask: Request::Remember };
+                RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request: Request::Remember };
             let answer = node.ask(to, Lane::Requests, question.encode(), DOUBT_ASK).await;
             match answer {
-                Ok(ResponseFrame { tell: Response::Remembered(remembered), .. }) => Some((to, remembered)),
+                Ok(ResponseFrame { response: Response::Remembered(remembered), .. }) => Some((to, remembered)),
                 Ok(_) | Err(_) => None,
             }
         };

@@ -114,18 +114,18 @@ impl Node {
     }
 
     async fn ask_what_is_held(&self, view: &View, owner: NodeId, place: &IndexKey) -> Result<Held, &'static str> {
-        let ask = Request::Where { place: WireKey::from(place) };
-        let body = self.question(view, place.partition(), time::millis(WHERE_BUDGET), ask);
+        let request = Request::Where { place: WireKey::from(place) };
+        let body = self.question(view, place.partition(), time::millis(WHERE_BUDGET), request);
         let answer = tokio::time::timeout(WHERE_BUDGET, self.ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
         match answer.unwrap_or(Err(NotAnswered::Silent)) {
-            Ok(ResponseFrame { tell: Response::Where(holding), .. }) => in_words(holding),
-            Ok(ResponseFrame { tell: Response::Refused(Why::Stale), .. }) => {
+            Ok(ResponseFrame { response: Response::Where(holding), .. }) => in_words(holding),
+            Ok(ResponseFrame { response: Response::Refused(Why::Stale), .. }) => {
                 Err("it knows of a newer layout; ask again")
             }
-            Ok(ResponseFrame { tell: Response::Refused(Why::NotOwner), .. }) => {
+            Ok(ResponseFrame { response: Response::Refused(Why::NotOwner), .. }) => {
                 Err("it does not take itself for an owner")
             }
-            Ok(ResponseFrame { tell: Response::Refused(Why::NotYet | Why::BelowFloor), .. }) => Err(NOT_READY),
+            Ok(ResponseFrame { response: Response::Refused(Why::NotYet | Why::BelowFloor), .. }) => Err(NOT_READY),
             Ok(_) => Err("its answer is not understood"),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),

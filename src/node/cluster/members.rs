@@ -13,7 +13,7 @@ use crate::base::limits::{FLAPS_WINDOW, MEMBERS_TICK, TURNS_KEPT};
 use crate::base::{listen, release, time};
 use crate::net::peer::Peers;
 use crate::net::wire::Lane;
-use crate::node::cluster::peers::{Heard, Way};
+use crate::node::cluster::peers::{GossipMessage, Way};
 use crate::node::cluster::plan;
 use crate::node::cluster::view::now_ms;
 use crate::node::diagnostics::drill::spare;
@@ -299,7 +299,7 @@ struct Keeper {
 }
 
 impl Keeper {
-    async fn run(mut self, mut gossip: mpsc::Receiver<Heard>) {
+    async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
         let (mut moved, mut changes) = (self.node.moved(), self.peers.changes());
         let mut tick = tokio::time::interval(MEMBERS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -323,7 +323,7 @@ impl Keeper {
                         tracing::debug!(%from, ?ignored, "gossip was not taken");
                     }
                     if let Some(standing) = self.membership.news_of(from).and_then(|news| news.standing) {
-                        self.node.hear_standing(from, standing);
+                        self.node.note_durable_positions(from, standing);
                     }
                 }
                 () = tokio::time::sleep(timer) => self.membership.handle_timeout(now_ms()),
@@ -401,7 +401,7 @@ impl Keeper {
             requests_per_s: figures.requests_per_s,
             disk: figures.disk,
             handoff: figures.handoff,
-            standing: self.node.standing(),
+            standing: self.node.durable_positions(),
             wall_ms: figures.wall_ms,
             alarms: self.node.codes(),
             // Whom it sees changes sooner than the rest, and the others compare it with what they see.

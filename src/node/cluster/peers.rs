@@ -15,7 +15,7 @@ use crate::control::consensus::Consensus as _;
 use crate::control::group::Group;
 use crate::control::lane::{Call, LaneError, RaftLane};
 use crate::net::peer::round_trips::Pings;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::net::peer::{CallError, Inbox, Peers};
 use crate::net::wire;
 use crate::node::Node;
@@ -25,19 +25,19 @@ use crate::proto::control::members::MemberState;
 use crate::proto::message::Vouched;
 
 /// What came by the lane for gossip.
-pub type Heard = (NodeId, Vec<u8>);
+pub type GossipMessage = (NodeId, Vec<u8>);
 
 /// Where what comes by the lanes is taken in. Made before the node that answers: until that is there nothing is answered.
 pub struct Post {
     group: OnceLock<Group>,
     node: OnceLock<Node>,
-    gossip: mpsc::Sender<Heard>,
+    gossip: mpsc::Sender<GossipMessage>,
 }
 
 impl Post {
     /// With the end at which gossip comes out.
     #[must_use]
-    pub fn new() -> (Self, mpsc::Receiver<Heard>) {
+    pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
         let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
         (Self { group: OnceLock::new(), node: OnceLock::new(), gossip }, heard)
     }
@@ -70,7 +70,7 @@ impl Inbox for Post {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
                         // Only now: what it says is durable is.
-                        let standing = self.node.get().and_then(Node::standing);
+                        let standing = self.node.get().and_then(Node::durable_positions);
                         Vouched { standing, body }.encode()
                     }
                     None => Vec::new(),
@@ -106,7 +106,7 @@ impl Inbox for Post {
         self.group.get().is_some_and(|group| !group.state().is_gone(node) || group.votes(node))
     }
 
-    fn twin(&self, twin: Twin) {
+    fn twin(&self, twin: DuplicateNode) {
         let said = format!("{twin:?}");
         // It tries again and again; what is known already is not said again.
         if self.node.get().is_none_or(|this| this.note_twin(twin)) {
@@ -142,10 +142,10 @@ impl Inbox for Post {
 
 impl Node {
     /// There are two of a node. False where that is known.
-    fn note_twin(&self, twin: Twin) -> bool {
+    fn note_twin(&self, twin: DuplicateNode) -> bool {
         let node = match &twin {
-            Twin::Refused { node, .. } => *node,
-            Twin::Called { .. } | Twin::Fenced { .. } => self.who().node,
+            DuplicateNode::Refused { node, .. } => *node,
+            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.who().node,
         };
         let mut twins = self.0.cluster.twins.lock();
         let before = twins.insert(node, (time::mono(), twin));
@@ -153,7 +153,7 @@ impl Node {
     }
 
     /// Nodes of which there are two, as seen lately.
-    pub(in crate::node) fn twins(&self) -> Vec<(NodeId, Twin)> {
+    pub(in crate::node) fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
         let twins = self.0.cluster.twins.lock();
         let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
         lately.map(|(node, (_, twin))| (*node, twin.clone())).collect()
@@ -241,7 +241,7 @@ impl RaftLane for Lanes {
             })?;
             let Vouched { standing, body } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
             if let Some((node, standing)) = self.post.node.get().zip(standing) {
-                node.hear_standing(to, standing);
+                node.note_durable_positions(to, standing);
             }
             Ok(body.0.to_vec())
         })
@@ -254,5 +254,5 @@ pub struct Way {
     pub peers: Option<Peers>,
     /// Where what comes is taken in.
     pub post: Arc<Post>,
-    pub gossip: mpsc::Receiver<Heard>,
+    pub gossip: mpsc::Receiver<GossipMessage>,
 }

@@ -16,7 +16,7 @@ use crate::base::time;
 use crate::control::recover;
 use crate::control::recover::Known;
 use crate::control::types::Id;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::net::peer::{Inbox, LaneState, Peers, Settings};
 use crate::net::tls::PeerIdentity;
 use crate::net::wire::Lane;
@@ -227,7 +227,7 @@ impl Inbox for RemovalInbox {
         false
     }
 
-    fn twin(&self, _twin: Twin) {}
+    fn twin(&self, _twin: DuplicateNode) {}
 
     fn is_removed(&self, by: NodeId, why: &str) {
         self.0.lock().insert(by, why.to_owned());

@@ -170,10 +170,10 @@ async fn ask_roots(
         left_ms: time::millis(ANSWER_BUDGET),
         floor: 0,
         stamp: node.stamp(),
-        ask: Request::Roots { slots: asked },
+        request: Request::Roots { slots: asked },
     };
     let roots = match node.ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET).await {
-        Ok(ResponseFrame { tell: Response::Roots(roots), .. })
+        Ok(ResponseFrame { response: Response::Roots(roots), .. })
             if roots.len() == slots.len() && roots.len() <= PARTITIONS =>
         {
             roots

@@ -233,8 +233,14 @@ impl Node {
     }
 
     /// A question about a slot, as this view sees it.
-    pub(in crate::node) fn question(&self, view: &View, partition: PartitionId, left_ms: u64, ask: Request) -> Vec<u8> {
-        self.question_at(view, partition, self.0.store.floor(partition), left_ms, ask)
+    pub(in crate::node) fn question(
+        &self,
+        view: &View,
+        partition: PartitionId,
+        left_ms: u64,
+        request: Request,
+    ) -> Vec<u8> {
+        self.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }
 
     /// The same with what was read when the slot's floor was this.
@@ -244,11 +250,12 @@ impl Node {
         partition: PartitionId,
         floor: u64,
         left_ms: u64,
-        ask: Request,
+        request: Request,
     ) -> Vec<u8> {
         let epoch = view.slot(partition).epoch;
         let stamp = self.stamp();
-        RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, ask }.encode()
+        RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
+            .encode()
     }
 
     pub(in crate::node) fn ask(
@@ -272,7 +279,7 @@ impl Node {
                     node.hear_stamp(answer.stamp);
                     // Before anybody counts it.
                     if let Some(standing) = answer.standing {
-                        node.hear_standing(to, standing);
+                        node.note_durable_positions(to, standing);
                     }
                     Ok(answer)
                 }

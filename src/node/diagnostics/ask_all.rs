@@ -41,12 +41,12 @@ impl Node {
             return Ok(self.find(node, request.clone()).await);
         }
         let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(DIAGNOSIS_BUDGET));
-        let ask = Request::Diagnosis(Box::new(request.clone()));
+        let request = Request::Diagnosis(Box::new(request.clone()));
         let stamp = self.stamp();
-        let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, ask }.encode();
+        let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request }.encode();
         let asking = self.ask(node, Lane::Bulk, body, DIAGNOSIS_BUDGET);
         match tokio::time::timeout(DIAGNOSIS_BUDGET, asking).await.unwrap_or(Err(NotAnswered::Silent)) {
-            Ok(ResponseFrame { tell: Response::Diagnosis(found), .. }) => Ok(*found),
+            Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
             Ok(_) => Err("its answer is not understood"),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),

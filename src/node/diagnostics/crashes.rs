@@ -236,8 +236,8 @@ impl Node {
 
     /// Answers a courier, who may ask for one thing only.
     pub(in crate::node) async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
-        let tell = match RequestFrame::decode(bytes) {
-            Ok(RequestFrame { ask: Request::Diagnosis(request), .. }) => {
+        let response = match RequestFrame::decode(bytes) {
+            Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
                 if let DiagnosisRequest::KeepCrash(report) = *request {
                     Response::Diagnosis(Box::new(self.keep_crash(from, &report.0).await))
                 } else {
@@ -254,7 +254,7 @@ impl Node {
             floor: 0,
             purged: None,
             stamp: self.stamp(),
-            tell,
+            response,
         }
         .encode()
     }

@@ -32,7 +32,7 @@ pub struct ClientView {
 
 impl Node {
     /// Somebody asks for values.
-    pub fn note_asker(&self, caller: &Caller) {
+    pub fn note_caller(&self, caller: &Caller) {
         let counted = &self.0.askers;
         // Whoever asks much is met often enough; the others pay nothing.
         if !counted.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {

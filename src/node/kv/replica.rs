@@ -46,45 +46,45 @@ pub(in crate::node) fn holding(node: &Node, place: &IndexKey) -> Holding {
 impl Node {
     /// Answers a question of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
-        let (slot, floor, tell) = match RequestFrame::decode(bytes) {
+        let (slot, floor, response) = match RequestFrame::decode(bytes) {
             Ok(question) => {
                 self.hear_stamp(question.stamp);
                 // Before anything is read: what is told is of now or later.
                 let slot = question.partition();
                 let floor = slot.map_or(0, |slot| self.floor_for(slot, &question));
-                (slot, floor, self.tell(from, question).await)
+                (slot, floor, self.respond(from, question).await)
             }
             Err(error) => {
                 tracing::debug!(%from, %error, "a question of another node is not understood");
                 (None, 0, Response::Refused(Why::NotYet))
             }
         };
-        let (view, steady_ms, standing) = (self.view().index, time::steady_ms().0, self.standing());
+        let (view, steady_ms, standing) = (self.view().index, time::steady_ms().0, self.durable_positions());
         let purged = slot.and_then(|slot| self.0.store.purged(slot));
-        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.stamp(), tell }.encode()
+        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.stamp(), response }.encode()
     }
 
     /// This node's floor. Whoever asks for objects would not store what was read below its own.
     fn floor_for(&self, slot: PartitionId, question: &RequestFrame) -> u64 {
-        if matches!(question.ask, Request::These { .. } | Request::PageOfObjects { .. }) {
+        if matches!(question.request, Request::These { .. } | Request::PageOfObjects { .. }) {
             self.0.store.raise_floor(slot, question.floor);
         }
         self.0.store.floor(slot)
     }
 
     /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
-    async fn tell(&self, from: NodeId, question: RequestFrame) -> Response {
-        if question.ask == Request::Remember {
+    async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
+        if question.request == Request::Remember {
             return self.remembered(from);
         }
-        if let Request::Diagnosis(wish) = question.ask {
-            return Response::Diagnosis(Box::new(Box::pin(self.find(from, *wish)).await));
+        if let Request::Diagnosis(request) = question.request {
+            return Response::Diagnosis(Box::new(Box::pin(self.find(from, *request)).await));
         }
-        if let Request::Task(request) = question.ask {
+        if let Request::Task(request) = question.request {
             return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
         }
         let slot = question.partition();
-        if slot.is_none() && !matches!(question.ask, Request::Rows(_) | Request::Roots { .. }) {
+        if slot.is_none() && !matches!(question.request, Request::Rows(_) | Request::Roots { .. }) {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
@@ -96,17 +96,17 @@ impl Node {
         if slot.is_some_and(|slot| view.slot(slot).is_over(question.epoch)) {
             return Response::Refused(Why::Stale);
         }
-        match question.ask {
+        match question.request {
             Request::Merge { place, object, round } => {
                 let sent = Sent { place, object, round, steady_ms: question.steady_ms, floor: question.floor };
-                let tell = self.merge(&view, sent).await;
+                let response = self.merge(&view, sent).await;
                 // While it became durable this node may have adopted a newer layout, and given the slot's new owners all
                 // that it had: then this is not among it, and must not be counted by the rules of before.
                 let is_late = slot.is_some_and(|slot| self.view().slot(slot).is_too_late(question.epoch));
                 if is_late {
                     Response::Refused(Why::Stale)
                 } else if self.is_serving() {
-                    tell
+                    response
                 } else {
                     Response::Refused(Why::NotYet)
                 }
@@ -128,7 +128,7 @@ impl Node {
             }
             Request::These { partition, places } => self.these(&view, partition, &places),
             Request::Where { place } => self.show(&view, &place),
-            Request::Rows(wish) => Box::pin(self.rows(&view, question.epoch, *wish)).await,
+            Request::Rows(request) => Box::pin(self.rows(&view, question.epoch, *request)).await,
             Request::Roots { slots } => self.tell_roots(&view, from, &slots),
             Request::Leaves { partition } => Box::pin(self.tell_leaves(&view, from, partition)).await,
             Request::PageOfLeaves { partition, leaves, after } => {

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::{
-    GRAVES_MAX, INVITE_TTL_MAX, INVITES_MAX, NODE_ADDRESS_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_URL_BYTES_MAX,
-    NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX,
+    INVITE_TTL_MAX, INVITES_MAX, NODE_ADDRESS_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_URL_BYTES_MAX, NODE_WEIGHT_DEFAULT,
+    NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX, REMOVED_NODES_MAX,
 };
 use crate::base::time;
 use crate::proto::cluster::ring::layout::{Candidate, Layout};
@@ -385,7 +385,7 @@ impl State {
     fn bury(&mut self) {
         let tombstones = self.members.iter().filter(|(_, member)| member.state == MemberState::Removed);
         let tombstones: Vec<NodeId> = tombstones.map(|(node, _)| *node).collect();
-        for node in tombstones.iter().take(tombstones.len().saturating_sub(GRAVES_MAX)) {
+        for node in tombstones.iter().take(tombstones.len().saturating_sub(REMOVED_NODES_MAX)) {
             self.members.remove(node);
         }
     }

@@ -32,7 +32,7 @@ const UNREADABLE: &str = "unreadable.json";
 /// Flushing a rebuilt index may take this long; longer means the disk hangs.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Permits of which nothing is known, `from..to`.
+/// Keys of which nothing is known, `from..to`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Unreadable(Vec<(Vec<u8>, Vec<u8>)>);
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Authority, Node, PATIENCE, eventually, pair};
 use crate::net::peer::count::Count;
-use crate::net::peer::twins::{Met, Twin};
+use crate::net::peer::twins::{DuplicateNode, Met};
 use crate::net::peer::{CallError, LaneState, NotSent, Settings};
 use crate::net::wire::Lane;
 use crate::net::wire::hello::Life;
@@ -186,10 +186,10 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     })
     .await;
     let (listens, from) = (Some(Met::At(two.peers.address())), Met::From([127, 0, 0, 1].into()));
-    let refused = Twin::Refused { node: two.id, there: from, other: listens };
+    let refused = DuplicateNode::Refused { node: two.id, there: from, other: listens };
     assert!(one.inbox.twins.lock().iter().all(|twin| *twin == refused), "{:?}", one.inbox.twins);
     let place = two.place();
-    let fenced = |twin: &Twin| matches!(twin, Twin::Fenced { by, why } if *by == one.id && why.contains(&place));
+    let fenced = |twin: &DuplicateNode| matches!(twin, DuplicateNode::Fenced { by, why } if *by == one.id && why.contains(&place));
     assert!(earlier.inbox.twins.lock().iter().all(fenced), "{:?}", earlier.inbox.twins);
     assert!(one.count(Count::EarlierLife) > 0 && earlier.count(Count::RefusedByPeer) > 0);
     assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");

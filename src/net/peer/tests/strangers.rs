@@ -20,7 +20,7 @@ use crate::base::limits::{ARRIVALS_MAX, GUEST_FRAME_BYTES_MAX, GUESTS_MAX};
 use crate::base::redact::Redacted;
 use crate::net::peer::count::Count;
 use crate::net::peer::guest::AskError;
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::net::peer::{Settings, guest};
 use crate::net::tls::{PeerIdentity, PeerTls};
 use crate::net::wire;
@@ -365,7 +365,7 @@ async fn a_twin_is_refused_counted_and_told_of() {
     let words = [hello(Purpose::Lane(Lane::Gossip)), frame(Kind::Message, b"ab")].concat();
     assert_eq!(refusal(&say(&one, Some(&twin), &words).await).reason, Reason::SameNode);
     unharmed(&one, &two, Count::SameNode, 1).await;
-    assert_eq!(*one.inbox.twins.lock(), [Twin::Called { from: [127, 0, 0, 1].into() }]);
+    assert_eq!(*one.inbox.twins.lock(), [DuplicateNode::Called { from: [127, 0, 0, 1].into() }]);
 }
 
 #[tokio::test]

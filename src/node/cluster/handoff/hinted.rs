@@ -98,11 +98,11 @@ pub(in crate::node) async fn send_key(node: &Node, to: NodeId, place: &IndexKey)
     let all_of_it = store.newest(place).is_ok_and(|newest| newest.as_ref() == Some(&object));
     let sealed = Sealed::of(place, &object);
     let bytes = sealed.len() as u64;
-    let ask = Request::Merge { place: WireKey::from(place), object: sealed, round: 0 };
-    let body = node.question_at(&view, place.partition(), floor, time::millis(ANSWER_BUDGET), ask);
+    let request = Request::Merge { place: WireKey::from(place), object: sealed, round: 0 };
+    let body = node.question_at(&view, place.partition(), floor, time::millis(ANSWER_BUDGET), request);
     let told = match node.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await {
-        Ok(ResponseFrame { tell: Response::Held { .. }, .. }) if all_of_it => Delivery::All,
-        Ok(ResponseFrame { tell: Response::Refused(Why::BelowFloor), floor, .. }) => {
+        Ok(ResponseFrame { response: Response::Held { .. }, .. }) if all_of_it => Delivery::All,
+        Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
             store.raise_floor(place.partition(), floor);
             Delivery::Some
         }
@@ -145,9 +145,9 @@ async fn compare(node: &Node, to: NodeId, partition: PartitionId) -> Delivery {
 async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<BTreeMap<IndexKey, u64>> {
     let (mut all, mut after) = (BTreeMap::new(), None);
     loop {
-        let ask = Request::PageOfDigests { partition, after: after.as_ref().map(WireKey::from) };
-        let body = node.question(&node.view(), partition, time::millis(ANSWER_BUDGET), ask);
-        match node.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.tell {
+        let request = Request::PageOfDigests { partition, after: after.as_ref().map(WireKey::from) };
+        let body = node.question(&node.view(), partition, time::millis(ANSWER_BUDGET), request);
+        match node.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.response {
             Response::Digests { digests, more } => {
                 after = digests.last().and_then(|(place, _)| place.get());
                 all.extend(digests.into_iter().filter_map(|(place, digest)| Some((place.get()?, digest))));

@@ -161,7 +161,7 @@ impl Slot {
         match effect {
             Effect::AskObjects { from, question, after } => {
                 let answer = self.ask_page(from, Request::PageOfObjects { partition, after: behind(after) }).await;
-                match answer.map(|answer| (Read::of(&answer), answer.tell)) {
+                match answer.map(|answer| (Read::of(&answer), answer.response)) {
                     Some((read, Response::Objects { objects, more })) => {
                         let last = objects.last().and_then(|(place, _)| place.get());
                         pull.objects(question, objects.len(), last, more, now_ms());
@@ -178,7 +178,7 @@ impl Slot {
             }
             Effect::AskDigests { from, question, after } => {
                 match self.ask_page(from, Request::PageOfDigests { partition, after: behind(after) }).await {
-                    Some(ResponseFrame { tell: Response::Digests { digests, more }, .. }) => {
+                    Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
                         let last = digests.last().and_then(|(place, _)| place.get());
                         let store = &self.node.0.store;
                         let differing = digests
@@ -214,10 +214,11 @@ impl Slot {
     ) -> Option<u64> {
         let (mut left, mut bytes) = (places, 0);
         loop {
-            let ask = Request::These { partition: self.partition, places: left.iter().map(WireKey::from).collect() };
-            let answer = self.ask(from, ask).await?;
+            let request =
+                Request::These { partition: self.partition, places: left.iter().map(WireKey::from).collect() };
+            let answer = self.ask(from, request).await?;
             let read = Read::of(&answer);
-            let Response::Objects { objects, more } = answer.tell else { return None };
+            let Response::Objects { objects, more } = answer.response else { return None };
             let last = objects.last().and_then(|(place, _)| place.get());
             bytes += self.store(&objects, read, until).await?;
             let at = last.and_then(|last| left.iter().position(|place| *place == last));
@@ -230,11 +231,11 @@ impl Slot {
     }
 
     /// None at once where nothing came back from it a moment ago: each slot would wait for it anew.
-    async fn ask(&self, from: NodeId, ask: Request) -> Option<ResponseFrame> {
+    async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         if self.node.is_silent(from) {
             return None;
         }
-        let body = self.node.question(&self.view, self.partition, PAGE_MS, ask);
+        let body = self.node.question(&self.view, self.partition, PAGE_MS, request);
         let answer = self.node.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
         // Before anything is minted on what is not here any more.
         self.node.0.store.raise_purged(self.partition, answer.purged);
@@ -243,8 +244,8 @@ impl Slot {
 
     /// A page of a source. What this node held before it lost something may be deleted and purged by now, and then it goes
     /// before anything of the page is looked at or stored.
-    async fn ask_page(&self, from: NodeId, ask: Request) -> Option<ResponseFrame> {
-        let answer = self.ask(from, ask).await?;
+    async fn ask_page(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
+        let answer = self.ask(from, request).await?;
         if self.node.is_refilling()
             && let Err(error) = anew::begin(&self.node, &self.view, self.partition, answer.floor).await
         {

@@ -85,12 +85,12 @@ impl Comparing {
         }
     }
 
-    async fn ask(&self, ask: Request) -> Option<Response> {
-        let body = self.node.question(&self.view, self.partition, ANSWER_MS, ask);
+    async fn ask(&self, request: Request) -> Option<Response> {
+        let body = self.node.question(&self.view, self.partition, ANSWER_MS, request);
         for _ in 0..TRIES {
             let answer = self.node.ask(self.other, Lane::Bulk, body.clone(), Duration::from_millis(ANSWER_MS)).await;
             match answer {
-                Ok(answer) => return Some(answer.tell),
+                Ok(answer) => return Some(answer.response),
                 Err(NotAnswered::Silent) => {}
                 Err(NotAnswered::NotSent) => return None,
             }
@@ -113,8 +113,8 @@ impl Comparing {
         after: Option<IndexKey>,
     ) -> Option<(Vec<(IndexKey, u64)>, Vec<(IndexKey, u64)>, Option<IndexKey>)> {
         let partition = self.partition;
-        let ask = Request::PageOfLeaves { partition, leaves, after: after.as_ref().map(WireKey::from) };
-        let Response::Digests { digests, more } = self.ask(ask).await? else { return None };
+        let request = Request::PageOfLeaves { partition, leaves, after: after.as_ref().map(WireKey::from) };
+        let Response::Digests { digests, more } = self.ask(request).await? else { return None };
         let theirs = self.read(digests)?;
         // In order and behind what was asked for: else it would never end.
         let first = after.iter().chain(theirs.iter().map(|(place, _)| place));
@@ -141,9 +141,9 @@ impl Comparing {
     async fn look_again(&self, places: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
         let mut now = BTreeMap::new();
         for some in places.chunks(HANDOFF_PAGE_OBJECTS) {
-            let ask =
+            let request =
                 Request::DigestsOf { partition: self.partition, places: some.iter().map(WireKey::from).collect() };
-            let Response::Digests { digests, .. } = self.ask(ask).await? else { return None };
+            let Response::Digests { digests, .. } = self.ask(request).await? else { return None };
             let theirs: BTreeMap<IndexKey, u64> = self.read(digests)?.into_iter().collect();
             for place in some {
                 let mine = self.node.0.store.newest(place).ok()?.map(|object| object.fingerprint());

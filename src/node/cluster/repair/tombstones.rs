@@ -148,13 +148,13 @@ impl Node {
         }
     }
 
-    fn ask_about(&self, view: &View, partition: PartitionId, to: NodeId, ask: Request) -> Waiting<PurgeAnswer> {
-        let body = self.question(view, partition, purge::ANSWER_MS, ask);
+    fn ask_about(&self, view: &View, partition: PartitionId, to: NodeId, request: Request) -> Waiting<PurgeAnswer> {
+        let body = self.question(view, partition, purge::ANSWER_MS, request);
         let answer = self.ask(to, Lane::Bulk, body, Duration::from_millis(purge::ANSWER_MS));
         let node = self.clone();
         Box::pin(async move {
             let Ok(answer) = answer.await else { return PurgeAnswer::Silent };
-            match answer.tell {
+            match answer.response {
                 Response::Agreed(agreed) => PurgeAnswer::Agreed(to, agreed),
                 Response::Removed => PurgeAnswer::Removed(to),
                 Response::Held { .. }

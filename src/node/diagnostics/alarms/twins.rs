@@ -1,6 +1,6 @@
 //! Reports two machines with one node id, and their addresses as far as known.
 
-use crate::net::peer::twins::Twin;
+use crate::net::peer::twins::DuplicateNode;
 use crate::node::Node;
 use crate::proto::diagnostics::alarm::code::Code;
 use crate::proto::diagnostics::alarm::{Finding, Subject};
@@ -24,14 +24,16 @@ impl Node {
 }
 
 /// `here`: where this node is, with a comma before it.
-fn in_words(twin: Twin, here: &str) -> String {
+fn in_words(twin: DuplicateNode, here: &str) -> String {
     match twin {
-        Twin::Refused { there, other, .. } => {
+        DuplicateNode::Refused { there, other, .. } => {
             let other = other.map(|other| format!(" at {other}")).unwrap_or_default();
             format!("one{other} that was started later and is spoken with, and one at {there} that is refused.")
         }
-        Twin::Called { from } => format!("this one{here}, and one that called from {}.", from.to_canonical()),
-        Twin::Fenced { by, why } => format!("this one{here}, which is refused, and another. Node {by} says: {why}."),
+        DuplicateNode::Called { from } => format!("this one{here}, and one that called from {}.", from.to_canonical()),
+        DuplicateNode::Fenced { by, why } => {
+            format!("this one{here}, which is refused, and another. Node {by} says: {why}.")
+        }
     }
 }
 
@@ -39,22 +41,23 @@ fn in_words(twin: Twin, here: &str) -> String {
 mod tests {
     use super::in_words;
     use crate::base::id::NodeId;
-    use crate::net::peer::twins::{Met, Twin};
+    use crate::net::peer::twins::{DuplicateNode, Met};
 
     #[test]
     fn both_machines_are_named_as_far_as_they_are_known() {
         let (at, from) = (|text: &str| Met::At(text.parse().unwrap()), |text: &str| Met::From(text.parse().unwrap()));
-        let refused = |there, other| in_words(Twin::Refused { node: NodeId(3), there, other }, ", at 10.0.0.1:7400");
+        let refused =
+            |there, other| in_words(DuplicateNode::Refused { node: NodeId(3), there, other }, ", at 10.0.0.1:7400");
         let both = refused(at("10.0.0.3:7400"), Some(from("10.0.0.9")));
         assert_eq!(
             both,
             "one at 10.0.0.9 that was started later and is spoken with, and one at 10.0.0.3:7400 that is refused."
         );
         assert!(refused(from("10.0.0.3"), None).contains("and one at 10.0.0.3 that is refused"));
-        let fenced = Twin::Fenced { by: NodeId(1), why: "a later start is at 10.0.0.9:7400".to_owned() };
+        let fenced = DuplicateNode::Fenced { by: NodeId(1), why: "a later start is at 10.0.0.9:7400".to_owned() };
         let told = in_words(fenced, ", at 10.0.0.3:7400");
         assert!(told.contains("this one, at 10.0.0.3:7400") && told.contains("10.0.0.9:7400"), "{told}");
-        let called = in_words(Twin::Called { from: "::ffff:10.0.0.9".parse().unwrap() }, "");
+        let called = in_words(DuplicateNode::Called { from: "::ffff:10.0.0.9".parse().unwrap() }, "");
         assert_eq!(called, "this one, and one that called from 10.0.0.9.");
     }
 }

@@ -181,7 +181,7 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest
     for address in &peer.addresses {
         match courier::ask(proof, peer.node, address, &question(request.clone(), COURIER_TURN), COURIER_TURN).await {
             Ok(answer) => match ResponseFrame::decode(&answer) {
-                Ok(ResponseFrame { tell: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
+                Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
                     return Ok(());
                 }
                 Ok(_) | Err(_) => last = "it did not keep it".to_owned(),
@@ -201,7 +201,7 @@ fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
         left_ms,
         floor: 0,
         stamp: 0,
-        ask: Request::Diagnosis(Box::new(request)),
+        request: Request::Diagnosis(Box::new(request)),
     }
     .encode()
 }

@@ -141,8 +141,8 @@ impl Run<'_> {
         let answer = self.node.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         self.waits.push(Box::pin(async move {
             let heard = match answer.await {
-                Ok(ResponseFrame { tell: Response::Received, .. }) => OwnerAnswer::Input(forward::Input::Received),
-                Ok(ResponseFrame { tell: Response::Refused(Why::Stale), view, .. }) => OwnerAnswer::Stale(view),
+                Ok(ResponseFrame { response: Response::Received, .. }) => OwnerAnswer::Input(forward::Input::Received),
+                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => OwnerAnswer::Stale(view),
                 Ok(_) => OwnerAnswer::Input(forward::Input::NotDone),
                 Err(NotAnswered::NotSent) => OwnerAnswer::Input(forward::Input::NotDone),
                 Err(NotAnswered::Silent) => OwnerAnswer::Input(forward::Input::Silent),

@@ -76,7 +76,7 @@ impl Node {
             let body =
                 self.question(&view, place.partition(), left_ms, Request::Object { place: WireKey::from(place) });
             let Ok(answer) = self.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
-            let Response::Object(held) = answer.tell else { continue };
+            let Response::Object(held) = answer.response else { continue };
             let Some(sealed) = held else { return Ok(None) };
             if let Ok(object) = sealed.open(place) {
                 return Ok(Some(Arc::new(object)));
@@ -241,14 +241,14 @@ impl Run {
         }));
     }
 
-    fn ask(&mut self, to: NodeId, ask: Request) {
+    fn ask(&mut self, to: NodeId, request: Request) {
         let left_ms = self.deadline_ms.saturating_sub(now_ms());
-        let body = self.node.question_at(&self.view, self.place.partition(), self.floor, left_ms, ask);
+        let body = self.node.question_at(&self.view, self.place.partition(), self.floor, left_ms, request);
         let answer = self.node.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         let (place, node) = (self.place.clone(), self.node.clone());
         self.waits.push(Box::pin(async move {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
-            let input = match answer.tell {
+            let input = match answer.response {
                 Response::Held { round, .. } => read::Input::Held { round },
                 Response::Digest(context) => read::Input::Digest(context),
                 Response::Object(None) => read::Input::Object(None),

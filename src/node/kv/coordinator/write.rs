@@ -279,9 +279,9 @@ impl Run {
             Some((sent, body)) if sent == round => body,
             _ => {
                 let place = &self.wanted.place;
-                let ask = Request::Merge { place: WireKey::from(place), object: Sealed::of(place, object), round };
+                let request = Request::Merge { place: WireKey::from(place), object: Sealed::of(place, object), round };
                 let left_ms = self.wanted.deadline_ms.saturating_sub(now_ms());
-                self.node.question_at(&self.view, place.partition(), self.floor, left_ms, ask)
+                self.node.question_at(&self.view, place.partition(), self.floor, left_ms, request)
             }
         };
         let answer = self.node.ask(to, Lane::Requests, &body, ANSWER_BUDGET);
@@ -289,11 +289,11 @@ impl Run {
         let epoch = self.epoch();
         self.waits.push(Box::pin(async move {
             let input = match answer.await {
-                Ok(ResponseFrame { tell: Response::Held { top, round }, .. }) => write::Input::Held { round, top },
-                Ok(ResponseFrame { tell: Response::Refused(Why::Stale), view, .. }) => {
+                Ok(ResponseFrame { response: Response::Held { top, round }, .. }) => write::Input::Held { round, top },
+                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => {
                     return OwnerAnswer::Stale(to, epoch, view);
                 }
-                Ok(ResponseFrame { tell: Response::Refused(Why::BelowFloor), floor, .. }) => {
+                Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
                     return OwnerAnswer::BelowFloor(to, epoch, floor);
                 }
                 Ok(_) | Err(_) => write::Input::Refused,

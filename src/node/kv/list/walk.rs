@@ -244,9 +244,9 @@ impl Walk {
         };
         let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
         let epoch = view.state.layout.version;
-        let ask = Request::Rows(Box::new(request));
+        let request = Request::Rows(Box::new(request));
         let (steady_ms, stamp) = (time::steady_ms().0, self.node.stamp());
-        let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, ask };
+        let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, request };
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,
@@ -255,14 +255,14 @@ impl Walk {
         let bucket = self.bucket;
         async move {
             let heard = match answer.await {
-                Ok(ResponseFrame { tell: Response::Rows { rows, more, without }, .. }) if without.is_empty() => {
+                Ok(ResponseFrame { response: Response::Rows { rows, more, without }, .. }) if without.is_empty() => {
                     let entries: Option<Vec<Entry>> = rows.into_iter().map(|row| row.open(bucket)).collect();
                     entries.map(|entries| OwnerRows::Rows(entries, more))
                 }
-                Ok(ResponseFrame { tell: Response::Rows { without, .. }, .. }) => Some(without.common(partitions))
+                Ok(ResponseFrame { response: Response::Rows { without, .. }, .. }) => Some(without.common(partitions))
                     .filter(|some| !some.is_empty())
                     .map(|some| OwnerRows::Without(some, None)),
-                Ok(ResponseFrame { tell: Response::Refused(Why::Stale), view, .. }) => Some(OwnerRows::Stale(view)),
+                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => Some(OwnerRows::Stale(view)),
                 Ok(_) | Err(_) => None,
             };
             (to, heard.unwrap_or(OwnerRows::Without(Partitions::ALL, None)))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{GRAVES_MAX, INVITES_MAX};
+use crate::base::limits::{INVITES_MAX, REMOVED_NODES_MAX};
 use crate::proto::access::audit::{By, Via};
 use crate::proto::cluster::ring::layout::Layout;
 use crate::proto::control::members::{Admission, Announcement, Change, LayoutCommit, MemberState};
@@ -188,7 +188,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
         let tombstone = &state.members[&node];
         assert!(tombstone.state == MemberState::Removed && tombstone.addresses.is_empty() && tombstone.url.is_none());
     }
-    assert!(state.members.len() <= GRAVES_MAX + 2);
+    assert!(state.members.len() <= REMOVED_NODES_MAX + 2);
 }
 
 #[test]

@@ -208,7 +208,7 @@ impl Faults {
 
 /// Why a token did not open what was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shut {
+pub enum TokenRefusal {
     /// There was none.
     Missing,
     /// It is none of this cluster, is one no longer, or has ended.
@@ -237,11 +237,11 @@ struct Step {
 /// Many were.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManyRefused {
-    /// Of [`Shut::Missing`].
+    /// Of [`TokenRefusal::Missing`].
     pub missing: u64,
-    /// Of [`Shut::Unknown`].
+    /// Of [`TokenRefusal::Unknown`].
     pub unknown: u64,
-    /// Of [`Shut::NotEnough`].
+    /// Of [`TokenRefusal::NotEnough`].
     pub not_enough: u64,
     /// Where they came from, as far as that was noted.
     pub addresses: usize,
@@ -253,7 +253,7 @@ pub struct ManyRefused {
 
 impl RefusedTokens {
     /// One more.
-    pub fn note(&mut self, why: Shut, from: Option<IpAddr>, now_ms: u64) {
+    pub fn note(&mut self, why: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
         self.forget(now_ms);
         let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
         if self.steps.back().is_none_or(is_new) {
@@ -261,9 +261,9 @@ impl RefusedTokens {
         }
         let Some(step) = self.steps.back_mut() else { return };
         match why {
-            Shut::Missing => step.missing += 1,
-            Shut::Unknown => step.unknown += 1,
-            Shut::NotEnough => step.not_enough += 1,
+            TokenRefusal::Missing => step.missing += 1,
+            TokenRefusal::Unknown => step.unknown += 1,
+            TokenRefusal::NotEnough => step.not_enough += 1,
         }
         let has_room = step.from.len() < ACCESS_REFUSED_ADDRESSES;
         match from.map(|from| from.to_canonical()) {

@@ -1,8 +1,8 @@
 //! When something becomes an alarm, when it is none any more, and what it follows from.
 
 use super::judge::{
-    Faults, HeldBack, Lateness, ManyRefused, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Shut, Stall, Syncs, skewed,
-    sync_bucket,
+    Faults, HeldBack, Lateness, ManyRefused, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Stall, Syncs, TokenRefusal,
+    skewed, sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
 use crate::base::id::NodeId;
@@ -241,7 +241,7 @@ fn refused(per_second: u64, seconds: u64, addresses: u8) -> (RefusedTokens, u64)
     let (mut refused, mut from) = (RefusedTokens::default(), (1..=addresses).cycle());
     let start_ms = 1_000_000;
     for at in 0..per_second * seconds {
-        let why = if at % 10 == 0 { Shut::NotEnough } else { Shut::Unknown };
+        let why = if at % 10 == 0 { TokenRefusal::NotEnough } else { TokenRefusal::Unknown };
         let from = from.next().map(|last| [10, 0, 0, last].into());
         refused.note(why, from, start_ms + at * 1_000 / per_second);
     }
