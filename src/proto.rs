@@ -1,5 +1,5 @@
-//! The pure cores make the decisions of the product. They do no I/O, read no clock, draw no randomness, take no lock
-//! and spawn nothing. Everything that varies is an argument.
+//! The pure cores make the decisions of the product. They do no I/O, read no clock, draw no entropy, take no lock, spawn
+//! nothing and are never async. Everything that varies is an argument.
 //!
 //! A *driver* in `node` owns each protocol core and runs it in a loop. The driver passes in each input, through
 //! `handle` or a method named after the input, and the time as `now_ms`. It calls `poll_effect` until that returns

@@ -1,5 +1,5 @@
-//! Spawns named, counted and measured tasks. No other code on this floor or above spawns. A panic is logged with the
-//! task's name and harms no other task.
+//! Spawns named, counted and measured tasks. No other code on this floor or above spawns async tasks. A panic is logged with
+//! the task's name and harms no other task.
 //!
 //! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot restart ([`vital`]),
 //! the process exits with a message and the supervisor restarts it. `base::tasks` holds the statistics.

@@ -1,5 +1,5 @@
-//! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written atomically. Count and bytes
-//! are bounded for each node, and the oldest go first. `ID.todo` marks a report that peers still need. Reports stay
+//! Stores the crash reports of this node and its peers as `crashes/ID.json`, each written atomically and durably. Count and
+//! bytes are bounded for each node, and the oldest go first. `ID.todo` marks a report that peers still need. Reports stay
 //! outside the key-value store, because that may be what failed.
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
-//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the owners that
-//! may have missed writes. The small file is replaced atomically when the layout changes or an owner falls silent, not
-//! with each write.
+//! `journal/marks` stores this node's ring state: the adopted layout version, the merged partitions and the owners that may
+//! have missed writes. The small file is replaced atomically and durably when the layout changes or an owner falls silent,
+//! not with each write.
 //!
 //! Missed writes are recorded by node and partition, which bounds the file. The exact keys are in memory
 //! (`node::cluster::hints`).

@@ -1,6 +1,6 @@
-//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is replaced
-//! atomically. For this node's journals it holds their numbers, the start of the first run in doubt, and any loss not
-//! yet refilled. For peers it holds their durable positions. Those change with every write and are saved lazily.
+//! `journal/memory` stores the state of the durability check (`proto::cluster::durability`), and is replaced atomically and
+//! durably. For this node's journals it holds their numbers, the start of the first run in doubt, and any loss not yet
+//! refilled. For peers it holds their durable positions. Those change with every write and are saved lazily.
 //!
 //! If the file is missing or damaged, the journals get new numbers. Peers remember the old ones and report the
 //! difference.

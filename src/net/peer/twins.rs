@@ -1,4 +1,5 @@
-//! Twins are two machines with one node id. This file records for operators where both are and which one is accepted.
+//! Twins are two machines with one node id. This file admits the one that `lives` chooses, refuses the other, and records for
+//! operators where both are.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

@@ -1,5 +1,5 @@
-//! Requires contact with the control group for actions of operators and admins. So a revoked token cannot act on a node
-//! that is cut off. All other requests work without contact.
+//! Requires contact with the control group for actions of operators and admins. So a revoked token cannot take those actions
+//! on a node that is cut off. The machine's owner is exempt. All other requests work without contact.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

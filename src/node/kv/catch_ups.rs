@@ -1,5 +1,6 @@
-//! Coalesces queries for the control leader's progress. One runs at a time, and all waiting requests share it. So a
-//! flood of unknown names causes no flood of queries, yet no request is answered without one.
+//! Coalesces queries for the control leader's progress. One runs at a time. Requests that arrive meanwhile share the next
+//! one, because the running one may be too old for them. So a flood of unknown names causes no flood of queries, yet no
+//! request is answered without one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,5 @@
-//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so any later hash
-//! reveals a changed or missing entry. The log is part of the control state. The caller supplies text and time.
+//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so anyone who kept a
+//! later hash can detect a changed or missing entry. The log is part of the control state. The caller supplies text and time.
 //!
 //! Two chains share this form: one has all changes, the other only changes of access. Each has its own numbers, hashes
 //! and bound, so a flood of ordinary changes cannot push out the privileged ones. A chain drops exactly the entries up

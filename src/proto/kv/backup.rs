@@ -1,4 +1,4 @@
-//! Schedules automatic backups. Nodes take turns, so only one makes a backup at a time.
+//! Schedules automatic backups. Nodes start at evenly spaced times to avoid overlap, but none waits for another.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -33,7 +33,7 @@ impl Node {
                 let since_ms = before.get(&key).copied().unwrap_or(now_ms);
                 heard.insert(key, since_ms);
                 let cause = format!("Node {node} ({name}) {}, as it says itself.", code.says());
-                let to_do = "Ask it for the details: `ringfort status`, or Inside, Timeline.";
+                let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let finding = Finding::new(code, key.subject, cause, to_do);
                 told.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since_ms) });
             }
