@@ -65,7 +65,8 @@ struct Queue {
     /// Since when the thread has been busy with one step.
     busy_since: Option<Instant>,
     failed: Option<Failure>,
-    settle_wanted: bool,
+    /// A proof is asked for, of all records up to this one.
+    settle_wanted: Option<Sequence>,
     held: bool,
     closed: bool,
     ended: bool,
@@ -138,7 +139,8 @@ impl Progress {
 
     /// Asks for a proof of what the index holds, now instead of after some idle time.
     pub fn settle(&self) {
-        self.lock().settle_wanted = true;
+        let mut queue = self.lock();
+        queue.settle_wanted = Some(queue.batches.back().map_or(0, |batch| batch.last));
         self.work.notify_one();
     }
 
@@ -288,12 +290,18 @@ impl<I: Index> IndexWriter<I> {
         let unproven = self.applied.group != self.proven.group;
         let mut queue = self.progress.lock();
         loop {
-            if unproven && !queue.held && (queue.settle_wanted || self.bytes_since_proof >= CHECKPOINT_BYTES) {
-                queue.settle_wanted = false;
+            let applied = queue.applied;
+            if unproven
+                && !queue.held
+                && (queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some()
+                    || self.bytes_since_proof >= CHECKPOINT_BYTES)
+            {
                 return Work::Settle;
             }
-            let is_urgent =
-                queue.wanted > queue.applied || queue.settle_wanted || queue.closed || !queue.purges.is_empty();
+            let is_urgent = queue.wanted > queue.applied
+                || queue.settle_wanted.is_some()
+                || queue.closed
+                || !queue.purges.is_empty();
             if let Some(batch) =
                 queue.batches.pop_front_if(|batch| is_urgent || batch.is_full() || batch.due <= time::mono())
             {
@@ -401,6 +409,8 @@ impl<I: Index> IndexWriter<I> {
         self.proven = self.applied;
         self.bytes_since_proof = 0;
         (self.prove)(self.proven);
+        // A burst leaves large tables, and a node with steady writes never rests.
+        PartitionId::all().for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());
         Ok(())
     }
 
