@@ -62,7 +62,7 @@ pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// life before has tried again by then.
 pub const MEMORY_GRACE: Duration = Duration::from_secs(30);
 
-/// The whole time one request may take on this node; also how long its random operation id stays known.
+/// The time one request may take once it has a slot; also how long a random operation id that may repeat stays known.
 pub const OPERATION_BUDGET: Duration = Duration::from_secs(10);
 
 /// The longest TTL: ten years in milliseconds; more is a unit mistake.

@@ -19,7 +19,7 @@ use crate::node::kv::admission::Permit;
 
 /// The place of a request, until its answer is made.
 pub enum Held {
-    /// It was taken at once.
+    /// It was taken before the handler began.
     Now(Permit),
     /// It is taken with the end of the body, which may be after this is gone.
     WithBody(PermitSlot),

@@ -73,7 +73,12 @@ where
         }
         let Some(request) = simple::take(&mut came) else { return Ended::Library(came) };
         let answering = pin!(async {
-            let mut response = conversation.answer(request).await?;
+            let mut response = tokio::select! {
+                biased;
+                response = conversation.answer(request) => response?,
+                // A write that still waits must not replace what its client writes next through another node.
+                () = closed(stream, &mut came) => return Ok(true),
+            };
             if *stopped.borrow() {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
@@ -88,6 +93,13 @@ where
         if is_last.unwrap_or(true) {
             return Ended::Over;
         }
+    }
+}
+
+/// Returns when the client closes the connection, unless it has sent its next request.
+async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
+    if !came.is_empty() || matches!(stream.read_buf(came).await, Ok(1..)) {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -445,8 +445,15 @@ async fn pause(error: &io::Error) {
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixListener;
+    use std::sync::Arc;
+    use std::time::Duration;
 
-    use super::bind_control;
+    use axum::Router;
+    use tokio::io::AsyncWriteExt;
+    use tokio::sync::watch;
+    use tokio::time::timeout;
+
+    use super::{ConnectionTable, Conversation, OpenConnection, Peer, bind_control, quick, time};
 
     #[tokio::test]
     async fn only_a_socket_that_nobody_listens_on_makes_room() {
@@ -462,5 +469,22 @@ mod tests {
         assert!(bind_control(&path).is_err());
         drop(other);
         assert!(bind_control(&path).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_simple_request_is_dropped_when_its_client_closes() {
+        let conversation = Conversation {
+            faces: Arc::new(Router::new().fallback(std::future::pending::<()>).into()),
+            connections: ConnectionTable::new(1),
+            guest: Arc::new(OpenConnection::new(time::mono())),
+            peer: Peer::Local,
+            standstills: 0,
+        };
+        let (mut client, mut stream) = tokio::io::duplex(100);
+        client.write_all(b"DELETE /v1/kv/b/k HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        drop(client);
+        let (_stop, stopped) = watch::channel(false);
+        let ended = timeout(Duration::from_secs(1), quick::serve(&mut stream, &conversation, stopped)).await;
+        assert!(matches!(ended, Ok(quick::Ended::Over)));
     }
 }

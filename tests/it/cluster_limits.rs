@@ -307,22 +307,22 @@ async fn eventually_after(span: Duration, mut each: impl AsyncFnMut()) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_above_the_limit_wait_in_line_before_they_are_refused() {
     ringfort::base::open_files::raise_limit().unwrap();
-    let cluster = Cluster::start(2).await;
-    at_rest(&cluster, 2).await;
+    let cluster = Cluster::start(3).await;
+    at_rest(&cluster, 3).await;
     bucket(&cluster, "b", json!({})).await;
     let mut wires = Vec::new();
     for _ in 0..REQUESTS_MAX + 200 {
         wires.push(Wire::open(&cluster.urls()[0], cluster.token()).await);
     }
-    // Each request keeps its slot while it waits for the frozen owner.
-    cluster.signal(1, Signal::STOP);
+    // Each request keeps its slot while it waits for the frozen owners.
+    (1..3).for_each(|node| cluster.signal(node, Signal::STOP));
     let ask = async |(number, mut wire): (usize, Wire)| {
         let (key, began) = (number.to_string(), Instant::now());
         let answer = if number % 4 == 0 { wire.put("b", &key).await } else { wire.get("b", &key).await };
         (wire::code(&answer.unwrap().1), began.elapsed())
     };
     let answers = futures_util::future::join_all(wires.into_iter().enumerate().map(ask)).await;
-    cluster.signal(1, Signal::CONT);
+    (1..3).for_each(|node| cluster.signal(node, Signal::CONT));
     for (code, took) in answers {
         assert!(["busy", "no_quorum", "outcome_unknown"].contains(&code.as_str()), "{code}");
         assert!(code != "busy" || took >= REQUEST_WAIT_MAX, "refused after {took:?}");

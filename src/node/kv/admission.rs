@@ -4,13 +4,14 @@
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::base::limits::{
     BODY_BYTES_IN_FLIGHT_MAX, EVENT_STREAMS_MAX, LISTS_MAX, LIVE_STREAMS_MAX, LOG_SEARCHES_MAX, LONG_JOBS_MAX,
     OPERATION_BUDGET, OWNER_STREAMS_MAX, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, ROWS_ANSWERED_MAX,
     ROWS_BUDGET, SMALL_BODY_BYTES_IN_FLIGHT_MAX, SMALL_BYTES,
 };
+use crate::base::pulse;
 use crate::node::Node;
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
@@ -54,14 +55,11 @@ impl Permits {
         }
     }
 
-    async fn wait_in_line(&self) -> Result<Permit, NodeError> {
-        let _in_line = take(&self.waiting, 1)?;
-        tokio::select! {
-            // After a pause of the process both are ready, and the client has given up.
-            biased;
-            () = sleep(REQUEST_WAIT_MAX) => Err(NodeError::Busy),
-            permit = Arc::clone(&self.requests).acquire_owned() => permit.map_err(|_closed| NodeError::Busy),
-        }
+    /// `pauses` counts the pauses of the process. After one the client may have written a newer value through another node.
+    async fn wait_in_line(&self, pauses: impl Fn() -> u64) -> Result<Permit, NodeError> {
+        let (_in_line, before) = (take(&self.waiting, 1)?, pauses());
+        let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
+        turn.await.ok().and_then(Result::ok).filter(|_| pauses() == before).ok_or(NodeError::Busy)
     }
 }
 
@@ -123,7 +121,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where the line is full or too slow.
     pub async fn wait_to_enter(self) -> Result<Permit, NodeError> {
-        self.0.places.wait_in_line().await
+        self.0.places.wait_in_line(pulse::standstills).await
     }
 
     /// Whether the line is full.
@@ -170,26 +168,30 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::pin::pin;
 
     use futures_util::FutureExt;
 
-    use super::{Permits, take};
+    use super::{Permits, take, timeout};
     use crate::base::limits::{REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX};
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
-        let permits = Permits::new();
+        let (permits, pauses) = (Permits::new(), Cell::new(0));
+        let wait = || permits.wait_in_line(|| pauses.get());
         let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
-        let (mut first, mut second) = (pin!(permits.wait_in_line()), pin!(permits.wait_in_line()));
+        let (mut first, mut second) = (pin!(wait()), pin!(wait()));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
         let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
-        assert!(permits.wait_in_line().now_or_never().unwrap().is_err(), "the line is full");
+        assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
         drop((others, at_work.split(1)));
         assert!(take(&permits.requests, 1).is_err(), "a newcomer does not pass the line");
         let first = first.await.unwrap();
-        tokio::time::advance(2 * REQUEST_WAIT_MAX).await;
+        pauses.set(1);
         drop(first);
-        assert!(second.await.is_err(), "its turn came too late");
+        assert!(second.await.is_err(), "it waited through a pause");
+        let _last = wait().await.unwrap();
+        assert!(timeout(2 * REQUEST_WAIT_MAX, wait()).await.unwrap().is_err(), "no slot came free");
     }
 }

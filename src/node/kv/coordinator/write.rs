@@ -9,6 +9,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::base::id::NodeId;
 use crate::base::limits::ANSWER_BUDGET;
+use crate::base::pulse;
 use crate::node::cluster::view::{Lane, View, Waiting, now_ms};
 use crate::node::error::NodeError;
 use crate::node::kv::coordinator::read::Level;
@@ -156,6 +157,8 @@ struct Run {
     ahead: u64,
     waits: FuturesUnordered<Waiting<OwnerAnswer>>,
     timer: Timer,
+    /// The pauses of the process before the write began.
+    pauses: u64,
     tell: Option<oneshot::Sender<Result<Done, NodeError>>>,
     /// What was sent last: the same for every owner.
     sent: Option<(u32, Vec<u8>)>,
@@ -176,8 +179,23 @@ impl Run {
         let core = Write::new(me, rules, object, wins, now_ms(), deadline_ms);
         let (waits, tell) = (FuturesUnordered::new(), Some(tell));
         let (ahead, sent, timer) = (0, None, Timer::default());
-        let run =
-            Self { node, wanted, core, view, context, stamp, dot, is_repeat, floor, ahead, waits, timer, tell, sent };
+        let run = Self {
+            node,
+            wanted,
+            core,
+            view,
+            context,
+            stamp,
+            dot,
+            is_repeat,
+            floor,
+            ahead,
+            waits,
+            timer,
+            pauses: pulse::standstills(),
+            tell,
+            sent,
+        };
         run.await_own(pending);
         Ok(run)
     }
@@ -324,7 +342,9 @@ impl Run {
     /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
     /// where nobody waits for it any more: its client may have written again since.
     fn remint(&mut self, above: Stamp) {
-        let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed);
+        let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
+            || pulse::standstills() != self.pauses
+            || now_ms() >= self.wanted.deadline_ms;
         let (node, store) = (&self.node, &self.node.0.store);
         let (actor, update, (dot, is_repeat)) = (store.actor(), &self.wanted.update, (self.dot, self.is_repeat));
         let floor = store.floor(self.wanted.place.partition());
