@@ -24,6 +24,13 @@ fn no_seed_breaks_a_promise() {
 }
 
 #[test]
+fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
+    // In this run a deletion meets a higher stamp after its coordinator has given the key up.
+    let report = run(&Plan { seed: 4734, faults: None, traced: false, mutant: None, looks_for: None });
+    assert!(report.violation.is_none(), "{}", report.in_words());
+}
+
+#[test]
 fn a_thousand_seconds_pass_in_one() {
     // Three nodes, fifty operations a second, and whatever may go wrong with them.
     let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];

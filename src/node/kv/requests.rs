@@ -230,7 +230,7 @@ impl Node {
     }
 
     /// Whether this node is among the owners of a place.
-    fn owns(&self, place: &IndexKey) -> bool {
+    pub(super) fn owns(&self, place: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(place.bucket());
         known.is_some_and(|known| view.slot(place.partition()).is_owner(self.who().node, known.numbers))

@@ -345,13 +345,15 @@ impl Run {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
             || now_ms() >= self.wanted.deadline_ms;
+        // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
+        let owns = self.node.owns(&self.wanted.place);
         let (node, store) = (&self.node, &self.node.0.store);
         let (actor, update, (dot, is_repeat)) = (store.actor(), &self.wanted.update, (self.dot, self.is_repeat));
         let floor = store.floor(self.wanted.place.partition());
         let reminted = store.update(&self.wanted.place, |old, next| {
             let empty = Object::default();
             let old = old.unwrap_or(&empty);
-            if given_up || is_repeat && !apply::may_remint_repeat(old, update, dot) {
+            if given_up || !owns || is_repeat && !apply::may_remint_repeat(old, update, dot) {
                 return Decision::Leave(None);
             }
             let counter = next.counter;

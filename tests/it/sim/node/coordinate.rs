@@ -555,7 +555,10 @@ impl Node {
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let old = self.disk.newest.objects[usize::from(place)].clone().unwrap_or_default();
         let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
-        if is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
+        let (view, number) = (self.view(io), usize::from(place));
+        let owns =
+            Self::slot(&view, io.partition_of[number]).is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
+        if !owns || is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
             if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                 core.handle(self.id, write::Input::Refused, io.now_ms());
             }
