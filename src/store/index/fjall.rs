@@ -132,7 +132,11 @@ impl FjallIndex {
             }
             self.pause.1.wait_for(&mut self.pause.0.lock(), left.min(poll));
         }
-        Ok(())
+        // Old versions of the tree keep the flushed memtable in memory, and fjall drops them only at the next rotation. Every read
+        // takes the newest version, and a scan holds its own.
+        let tree = &self.objects.tree;
+        let dropped = tree.get_version_history_lock().maintenance(&tree.tree_config().path, lsm_tree::SeqNo::MAX);
+        dropped.map_err(|error| from_lsm(&error))
     }
 }
 
@@ -323,6 +327,22 @@ mod tests {
             largest = largest.max(index.objects.tree.active_memtable().size());
         }
         assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
+    }
+
+    #[test]
+    fn a_settled_index_keeps_no_memtable_in_memory() {
+        let parent = tempfile::tempdir().unwrap();
+        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+        index.apply(&[Change { place: b"a", object: Some(b"1") }]).unwrap();
+        let memtable = std::sync::Arc::downgrade(&index.objects.tree.active_memtable());
+        let deadline = time::mono() + Duration::from_secs(10);
+        index.settle(deadline).unwrap();
+        // fjall's worker holds it a moment longer.
+        while memtable.strong_count() > 0 {
+            assert!(time::mono() < deadline, "the memtable is still held");
+            std::thread::yield_now();
+        }
+        assert_eq!(all(&index), [(b"a".to_vec(), b"1".to_vec())]);
     }
 
     /// Measured without the check: the 103rd random flip here hid keys, and the index opened as if nothing were wrong.
