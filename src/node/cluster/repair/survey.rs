@@ -106,6 +106,8 @@ fn size_of_values(object: &Object) -> u64 {
 struct LastChanges {
     changes: BTreeMap<PartitionId, (Sequence, Instant)>,
     failed: BTreeMap<PartitionId, Instant>,
+    /// When its survey was last seen to be current. A burst of writes after a long pause is not scanned while it lasts.
+    current: BTreeMap<PartitionId, Instant>,
 }
 
 impl LastChanges {
@@ -122,8 +124,12 @@ impl LastChanges {
         }
         let surveys = node.0.cluster.repair.surveys.lock();
         let Some(survey) = surveys.get(&partition) else { return true };
-        let age = now.saturating_duration_since(survey.at);
-        if survey.as_of < changed { is_quiet || age >= SURVEY_BUSY } else { age >= SURVEY_AGAIN }
+        if survey.as_of >= changed {
+            self.current.insert(partition, now);
+            return now.saturating_duration_since(survey.at) >= SURVEY_AGAIN;
+        }
+        let outdated_since = self.current.get(&partition).map_or(survey.at, |at| survey.at.max(*at));
+        is_quiet || now.saturating_duration_since(outdated_since) >= SURVEY_BUSY
     }
 }
 
