@@ -140,12 +140,15 @@ fn raw(sibling: &Sibling, now_ms: u64) -> Response {
 }
 
 fn never_executed(headers: &mut HeaderMap) {
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("default-src 'none'; sandbox"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
+    headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
 }
 
 /// Types that a browser might run, or that are not types at all: they go out as downloads.
 fn is_executable(content_type: &str) -> bool {
+    if matches!(content_type, "application/json" | "application/octet-stream" | "text/plain") {
+        return false;
+    }
     let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let Some((kind, name)) = essence.split_once('/') else { return !essence.is_empty() };
     let token = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);

@@ -42,14 +42,37 @@ pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_ab
 pub fn seal_onto<T: Serialize>(mut bytes: Vec<u8>, version: u8, context: &[u8], value: &T) -> Vec<u8> {
     let start = bytes.len();
     bytes.push(version);
-    // `to_extend` would copy a value byte by byte.
-    let mut bytes = postcard::to_io(value, bytes).unwrap_or_else(|error| {
+    let mut bytes = postcard::serialize_with_flavor(value, Append(bytes)).unwrap_or_else(|error| {
         // Only a type that postcard cannot represent fails here: a bug of ours, found by that type's first test.
         unreachable!("a stored type must be representable: {error}")
     });
     let crc = checksum::crc32c(&[context, bytes.get(start..).unwrap_or_default()]);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
+}
+
+/// Appends to a buffer. postcard's `to_extend` copies a value byte by byte, and its `to_io` calls `memcpy` for each small number.
+struct Append(Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Append {
+    type Output = Vec<u8>;
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        match bytes {
+            [byte] => self.0.push(*byte),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
 }
 
 /// The same in one piece of memory; `None` where it is longer than `bytes_max`, which is found out before all of it is

@@ -335,7 +335,7 @@ pub(super) fn harden(response: &mut Response, cache: Option<&'static str>) {
     let is_value = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
     let cache = if is_value { cache } else { Some("no-store") };
     let mut default = |name: HeaderName, value| {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        response.headers_mut().entry(name).or_insert_with(|| HeaderValue::from_static(value));
     };
     default(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
     default(header::REFERRER_POLICY, "same-origin");

@@ -65,7 +65,7 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
         }
         rest = after;
     }
-    Ok(percent_decode_str(text).collect())
+    Ok(std::borrow::Cow::from(percent_decode_str(text)).into_owned())
 }
 
 fn decode_text(text: &str) -> Result<String, Problem> {
