@@ -49,11 +49,13 @@ use crate::node::kv::admission::Permits;
 use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
+use crate::node::kv::coordinator::batch::Batcher;
 use crate::node::kv::requests::OpIds;
 use crate::node::settings::{ReloadRequest, Settings};
 use crate::node::tasks::Dispatchers;
 use crate::node::update::Updates;
 use crate::proto::control::State;
+use crate::proto::kv::quorum::fanout::Sampler;
 use crate::store::identity::Identity;
 use crate::store::marks::MarksFile;
 use crate::store::partition::open::DiskStore;
@@ -112,6 +114,8 @@ struct Inner {
     started: Instant,
     data_dir: std::path::PathBuf,
     answered: Answered,
+    batcher: Batcher,
+    read_sampler: Mutex<Sampler>,
     backups: Backups,
     updates: Updates,
     tasks: Dispatchers,

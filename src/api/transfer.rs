@@ -17,9 +17,9 @@ use crate::node::diagnostics::drill;
 use crate::node::kv::export::Form;
 use crate::node::kv::export::table::CsvStyle;
 use crate::node::kv::import::ImportOptions;
+use crate::node::kv::import::row_write::ExistingRow;
 use crate::node::kv::import::rows::{Format, Shape};
 use crate::node::kv::import::text::Encoding;
-use crate::node::kv::requests::ExistingRow;
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";

@@ -49,6 +49,7 @@ use crate::node::kv::admission::Permits;
 use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
+use crate::node::kv::coordinator::batch::Batcher;
 use crate::node::kv::requests::OpIds;
 use crate::node::tasks::Dispatchers;
 use crate::node::update::{UpdateOptions, Updates};
@@ -339,6 +340,8 @@ fn assemble(
         files: Mutex::default(),
         data_dir: options.data,
         answered: Answered::default(),
+        batcher: Batcher::default(),
+        read_sampler: Mutex::default(),
         backups: Backups::new(options.backups),
         updates: Updates::new(options.updates),
         bundles: Default::default(),

@@ -101,6 +101,50 @@ pub struct Forwarded {
     pub w: Option<u8>,
 }
 
+/// One object of [`Request::Merges`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Merge {
+    pub place: WireKey,
+    pub object: Sealed,
+    /// See [`RequestFrame::epoch`].
+    pub epoch: u64,
+    /// See [`RequestFrame::floor`].
+    pub floor: u64,
+}
+
+impl Merge {
+    /// Its bytes on the wire, or a few more.
+    #[must_use]
+    pub fn bytes_about(&self) -> usize {
+        self.place.0.0.len() + self.object.len() + 32
+    }
+}
+
+/// What became of a [`Merge`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Merged {
+    /// It is durable. In an `lww` bucket, with the write that stands there now.
+    Held(Option<(Stamp, Dot)>),
+    /// See [`Why::Stale`].
+    Stale,
+    /// See [`Why::BelowFloor`]; with the owner's floor.
+    BelowFloor(u64),
+    Refused,
+}
+
+impl Merged {
+    /// As the answer to a single [`Request::Merge`].
+    #[must_use]
+    pub fn response(self, round: u32) -> Response {
+        match self {
+            Self::Held(top) => Response::Held { top, round },
+            Self::Stale => Response::Refused(Why::Stale),
+            Self::BelowFloor(_) => Response::Refused(Why::BelowFloor),
+            Self::Refused => Response::Refused(Why::NotYet),
+        }
+    }
+}
+
 /// What is asked of an owner. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
@@ -181,6 +225,9 @@ pub enum Request {
     Diagnosis(Box<DiagnosisRequest>),
     /// For the scheduler of tasks, on the leader of the control group.
     Task(Box<TaskRequest>),
+    /// Several merges, of any partitions. The answer is always [`Response::Merged`]. Release 0.1.0 refuses the message, and then
+    /// gets each merge singly.
+    Merges(Vec<Merge>),
 }
 
 /// A question.
@@ -275,6 +322,8 @@ pub enum Response {
     /// What is known of it.
     Diagnosis(Box<DiagnosisResponse>),
     Task(Box<TaskResponse>),
+    /// In the order of [`Request::Merges`].
+    Merged(Vec<Merged>),
 }
 
 /// An answer.
@@ -382,6 +431,8 @@ macro_rules! travels {
 
 travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = &frame.request {
     object.len() + 64
+} else if let Request::Merges(merges) = &frame.request {
+    merges.iter().map(Merge::bytes_about).sum()
 } else {
     0
 });
@@ -424,9 +475,12 @@ impl RequestFrame {
             | Request::DigestsOf { partition, .. }
             | Request::Tombstones { partition, .. }
             | Request::Purge { partition, .. } => Some(*partition),
-            Request::Rows(_) | Request::Roots { .. } | Request::Remember | Request::Diagnosis(_) | Request::Task(_) => {
-                None
-            }
+            Request::Rows(_)
+            | Request::Roots { .. }
+            | Request::Remember
+            | Request::Diagnosis(_)
+            | Request::Task(_)
+            | Request::Merges(_) => None,
         }
     }
 }

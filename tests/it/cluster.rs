@@ -442,3 +442,30 @@ async fn growing_to_three_nodes_takes_no_thread_for_each_partition() {
     let threads = std::fs::read_dir(format!("/proc/{}/task", inside["process"]["pid"])).unwrap().count();
     assert!(threads < 64 + std::thread::available_parallelism().unwrap().get(), "{threads}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_outlasts_a_pause_of_both_other_owners_and_reaches_their_disks() {
+    const ROWS: usize = 3_000;
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("l", json!({ "kind": "lww" })).await;
+    let client = cluster.client(0);
+    assert_eq!(call(&client, "PUT", "/v1/kv/l/k0?w=3", &[], "old").await.status, 200);
+    // Some rows are larger than a message of a batch.
+    let row = |n: usize| format!("k{n},{}\n", "x".repeat(if n.is_multiple_of(1000) { 200_000 } else { 20 }));
+    let csv = format!("id,text\n{}", (0..ROWS).map(row).collect::<String>());
+    (1..3).for_each(|node| cluster.signal(node, Signal::STOP));
+    let thaw = async {
+        // The first try of each row ends after a second of silence.
+        tokio::time::sleep(Duration::from_millis(1800)).await;
+        (1..3).for_each(|node| cluster.signal(node, Signal::CONT));
+    };
+    let import = call(&client, "POST", "/v1/buckets/l/import?key=id", &[("content-type", "text/csv")], csv);
+    let (imported, ()) = tokio::join!(import, thaw);
+    assert_eq!((imported.status, &imported.json()["stored"]), (200, &json!(ROWS)), "{imported:?}");
+    cluster.signal(0, Signal::KILL);
+    let rows = eventually("an export by the two others", async || {
+        let export = call(&cluster.client(1), "GET", "/v1/buckets/l/export", &[], "").await;
+        (export.status == 200).then(|| export.text().lines().filter(|line| line.contains("\"key\"")).count())
+    });
+    assert_eq!(rows.await, ROWS);
+}

@@ -31,6 +31,14 @@ fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
 }
 
 #[test]
+fn a_tombstone_that_a_read_brings_back_is_purged_again() {
+    for seed in [3289, 7914] {
+        let report = run(&Plan { seed, faults: None, traced: false, mutant: None, looks_for: None });
+        assert_eq!(report.violation, None, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_thousand_seconds_pass_in_one() {
     // Three nodes, fifty operations a second, and whatever may go wrong with them.
     let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];

@@ -20,8 +20,12 @@ pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const IMPORT_COLUMNS_MAX: usize = 1024;
 /// Bytes of their names together: the header is control state, which every node holds whole in memory.
 pub const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
-/// Rows of an import written before the importer waits for the oldest half of them: two commit groups in the making.
-pub const IMPORT_ROWS_IN_FLIGHT: usize = 512;
+/// Bytes of rows that an import starts before it waits for the older half of them.
+pub const IMPORT_BYTES_IN_FLIGHT: usize = 4 * 1024 * 1024;
+/// What a row counts beside its value.
+pub const IMPORT_ROW_WEIGHT: usize = 1024;
+/// The same for a row that sends messages of its own: 512 of those leave room for the calls of devices.
+pub const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 /// Columns of a CSV export: those of the largest sheet of a spreadsheet.
 pub const EXPORT_COLUMNS_MAX: usize = 16_384;
 /// Errors an import lists; further ones are only counted.

@@ -158,3 +158,9 @@ pub const INSIDE_FRESH: Duration = Duration::from_millis(900);
 pub const ACTIVITY_FRESH: Duration = Duration::from_secs(4);
 /// How long a page waits for them when nobody has looked before.
 pub const ACTIVITY_PATIENCE: Duration = Duration::from_millis(300);
+/// Bytes of objects in one message of a batch of writes. A larger object goes alone.
+pub const WRITE_BATCH_BYTES: usize = 128 * 1024;
+/// Batches of writes that a node starts without delay. The next one waits for one of them, and grows meanwhile.
+pub const WRITE_BATCHES_AT_ONCE: usize = 2;
+/// How long it waits at most: a slow or distant owner must not hold up other writes.
+pub const WRITE_BATCH_WAIT_MAX: Duration = Duration::from_millis(2);

@@ -16,9 +16,9 @@ use crate::http::problem::Problem;
 use crate::http::{body, host};
 use crate::node::Node;
 use crate::node::kv::import::ImportOptions;
+use crate::node::kv::import::row_write::ExistingRow;
 use crate::node::kv::import::rows::{Format, Shape};
 use crate::node::kv::import::text::Encoding;
-use crate::node::kv::requests::ExistingRow;
 
 /// `POST /data/{bucket}/import`.
 pub async fn import(

@@ -20,9 +20,9 @@ use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
 use crate::node::kv::buckets::BucketOptions;
+use crate::node::kv::import::row_write::ExistingRow;
 use crate::node::kv::import::rows::{Entry, Format, Row, Rows, Shape};
 use crate::node::kv::import::storing::{Progress, Storing};
-use crate::node::kv::requests::ExistingRow;
 use crate::node::{Node, worker};
 use crate::proto::control::{Bucket, Command, Refused};
 use crate::proto::kv::bucket::{Definition, Kind};
@@ -31,6 +31,7 @@ use crate::proto::kv::object::Action;
 use crate::store::data_dir;
 
 pub(in crate::node) mod exported;
+pub mod row_write;
 pub mod rows;
 pub(in crate::node) mod storing;
 mod table;

@@ -15,19 +15,16 @@ use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::key::IndexKey;
 use crate::proto::kv::object::{Object, Update};
 use crate::proto::message::{
-    Forwarded, Holding, Notice, Request, RequestFrame, Response, ResponseFrame, Sealed, Why, WireKey,
+    Forwarded, Holding, Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Sealed, Why, WireKey,
 };
-use crate::store::partition::StoreError;
+use crate::store::partition::{Pending, StoreError};
 
-/// An object that another node wants to have merged.
-struct Sent {
-    place: WireKey,
-    object: Sealed,
-    round: u32,
-    /// Its steady clock then,
-    steady_ms: u64,
-    /// and its floor when it read the object.
-    floor: u64,
+/// A merge on its way to this node's disk.
+struct Merging {
+    place: IndexKey,
+    kind: Kind,
+    epoch: u64,
+    pending: Option<Pending>,
 }
 
 /// What this node holds durably at a place.
@@ -84,12 +81,16 @@ impl Node {
             return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
         }
         let slot = question.partition();
-        if slot.is_none() && !matches!(question.request, Request::Rows(_) | Request::Roots { .. }) {
+        if slot.is_none() && !matches!(question.request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_))
+        {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
         // A question from the future waits for the layout that it speaks of.
         if !self.is_serving() || !self.reach(question.view, until_ms).await {
+            if let Request::Merges(merges) = question.request {
+                return Response::Merged(vec![Merged::Refused; merges.len()]);
+            }
             return Response::Refused(Why::NotYet);
         }
         let view = self.view();
@@ -98,19 +99,14 @@ impl Node {
         }
         match question.request {
             Request::Merge { place, object, round } => {
-                let sent = Sent { place, object, round, steady_ms: question.steady_ms, floor: question.floor };
-                let response = self.merge(&view, sent).await;
-                // While it became durable this node may have adopted a newer layout, and given the slot's new owners all
-                // that it had: then this is not among it, and must not be counted by the rules of before.
-                let is_late = slot.is_some_and(|slot| self.view().slot(slot).is_too_late(question.epoch));
-                if is_late {
-                    Response::Refused(Why::Stale)
-                } else if self.is_serving() {
-                    response
-                } else {
-                    Response::Refused(Why::NotYet)
-                }
+                let merge = Merge { place, object, epoch: question.epoch, floor: question.floor };
+                self.merge(&view, vec![merge], question.steady_ms)
+                    .await
+                    .pop()
+                    .unwrap_or(Merged::Refused)
+                    .response(round)
             }
+            Request::Merges(merges) => Response::Merged(self.merge(&view, merges, question.steady_ms).await),
             Request::Digest { place } => match self.held(&place) {
                 Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),
                 Err(why) => Response::Refused(why),
@@ -164,22 +160,49 @@ impl Node {
         Ok((place, object))
     }
 
-    async fn merge(&self, view: &View, sent: Sent) -> Response {
-        let merged = async {
-            let place = sent.place.get()?;
-            let Known { kind, .. } = view.bucket(place.bucket())?;
-            let mut object = sent.object.open(&place).ok()?;
-            object.rebase(sent.steady_ms, now_ms());
-            match self.0.store.merge(&place, &object, kind, sent.floor) {
-                Ok(Some(pending)) => pending.durable().await.ok()?,
-                Ok(None) => {}
-                Err(StoreError::BelowFloor) => return Some(Response::Refused(Why::BelowFloor)),
-                Err(_) => return None,
+    /// Merges objects that were sent at this time of the sender's steady clock, and returns when all are durable.
+    async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
+        let clocks = (sent_ms, now_ms());
+        let mut all: Vec<_> = merges.into_iter().map(|merge| self.start_merge(view, &merge, clocks)).collect();
+        // The newest record goes first, so that the task wakes once.
+        for one in all.iter_mut().rev() {
+            if let Some(pending) = one.as_mut().ok().and_then(|merging| merging.pending.take())
+                && pending.durable().await.is_err()
+            {
+                *one = Err(Merged::Refused);
             }
-            let newest = if kind == Kind::Lww { self.0.store.newest(&place).ok()? } else { None };
-            Some(Response::Held { top: newest.and_then(|object| object.top()), round: sent.round })
+        }
+        let held = |Merging { place, kind, epoch, .. }| {
+            let newest = if kind == Kind::Lww { self.0.store.newest(&place) } else { Ok(None) };
+            let top = newest.map_err(|_damaged| Merged::Refused)?.and_then(|object| object.top());
+            Ok((place.partition(), epoch, top))
         };
-        merged.await.unwrap_or(Response::Refused(Why::NotYet))
+        let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
+        // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
+        // object is not among that, and must not count under the old rules.
+        let (view, is_serving) = (self.view(), self.is_serving());
+        let outcome = |one| match one {
+            Ok((partition, epoch, _)) if view.slot(partition).is_too_late(epoch) => Merged::Stale,
+            _ if !is_serving => Merged::Refused,
+            Ok((_, _, top)) => Merged::Held(top),
+            Err(refused) => refused,
+        };
+        all.into_iter().map(outcome).collect()
+    }
+
+    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Merging, Merged> {
+        let place = merge.place.get().ok_or(Merged::Refused)?;
+        if view.slot(place.partition()).is_over(merge.epoch) {
+            return Err(Merged::Stale);
+        }
+        let Known { kind, .. } = view.bucket(place.bucket()).ok_or(Merged::Refused)?;
+        let mut object = merge.object.open(&place).map_err(|_damaged| Merged::Refused)?;
+        object.rebase(sent_ms, now_ms);
+        match self.0.store.merge(&place, &object, kind, merge.floor) {
+            Ok(pending) => Ok(Merging { place, kind, epoch: merge.epoch, pending }),
+            Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.0.store.floor(place.partition()))),
+            Err(_) => Err(Merged::Refused),
+        }
     }
 
     /// Does a write in another node's place: only an owner may, and a forward is never forwarded.

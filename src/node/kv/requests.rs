@@ -6,26 +6,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::base::id::{NodeId, OpId, PartitionId};
 use crate::base::limits::{KEYED_OP_TTL, MEMORY_GRACE, OPERATION_BUDGET};
 use crate::base::{checksum, rng, time};
+use crate::node::Node;
 use crate::node::cluster::view::{View, now_ms};
 use crate::node::error::NodeError;
 use crate::node::kv::coordinator::read::Level;
 use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone};
-use crate::node::{Node, worker};
 use crate::proto::cluster::ring::layout::Slot;
 use crate::proto::control::Bucket;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Context, token};
 use crate::proto::kv::key::{IndexKey, Key};
 use crate::proto::kv::object::apply::{Outcome, Refusal};
-use crate::proto::kv::object::{
-    Action, Basis, Condition, Content, Memory, NewVersion, Object, Sibling, Stamp, Update, apply,
-};
+use crate::proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update, apply};
 use crate::store::partition::{Decision, Next, Pending};
 
 /// Makes operation ids that nobody else makes: a random start and a count.
@@ -43,13 +40,10 @@ impl OpIds {
         Ok(Self { start: rng::u128()?, count: AtomicU64::new(0) })
     }
 
-    fn next(&self) -> OpId {
+    pub(super) fn next(&self) -> OpId {
         OpId(self.start.wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))))
     }
 }
-
-/// Between two tries to write a row of an import.
-const ROW_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a receipt waits for the number of values that stand side by side.
 const COUNT_BUDGET: Duration = Duration::from_millis(100);
@@ -237,7 +231,7 @@ impl Node {
     }
 
     /// Whether this node is the only one that has to do with a slot.
-    fn is_alone(&self, slot: &Slot) -> bool {
+    pub(super) fn is_alone(&self, slot: &Slot) -> bool {
         let me = self.who().node;
         slot.next.is_none() && slot.now.owners == [me] && slot.now.is_synced(me) && self.is_serving()
     }
@@ -373,105 +367,6 @@ impl Node {
             Action::Delete => Ok(()),
         }
     }
-
-    /// Waits a while for the index to take a step.
-    pub(in crate::node) fn wait_for_index(&self, a_while: Duration) {
-        let progress = self.0.store.progress();
-        // Late or failed: the caller looks again, with a deadline of its own.
-        let _late = progress.wait_for(progress.applied() + 1, time::mono() + a_while);
-    }
-
-    /// Stores one row of an import: what is there now is replaced, or left where it is the same already.
-    pub(in crate::node) fn put_row(
-        &self,
-        bucket: &Bucket,
-        key: &Key,
-        action: Action,
-        existing: ExistingRow,
-    ) -> Result<Row, NodeError> {
-        let place = IndexKey::new(bucket.id, key);
-        let action = match action {
-            Action::Put { content_type, body, ttl_ms } => {
-                Action::Put { content_type, body, ttl_ms: ttl_ms.or(bucket.definition.ttl_ms) }
-            }
-            Action::Delete => Action::Delete,
-        };
-        let update = Update {
-            kind: bucket.definition.kind,
-            action,
-            basis: match existing {
-                ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
-                ExistingRow::Beside => Basis::Read(Some(Context::default())),
-            },
-            condition: Condition::None,
-            op: self.0.ops.next(),
-            keyed: false,
-            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
-        };
-        let view = self.view();
-        let slot = view.slot(place.partition());
-        if !self.is_alone(slot) {
-            return Ok(self.spread_row(place, update, existing));
-        }
-        let now_ms = time::wall_ms();
-        let room = self.room_for(&update.action);
-        let (pending, answer) = self.0.store.update(&place, |old, next| {
-            if old.is_some_and(|old| is_there(old, &update.action, existing, now_ms)) {
-                return Decision::Confirm(Ok(false));
-            }
-            match (apply::apply(old, &update, self.next_mint(next)), room) {
-                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
-                (Outcome::Applied { object, .. }, Ok(())) => Decision::Store(Arc::new(object), Ok(true)),
-                (Outcome::Duplicate { .. }, _) => Decision::Confirm(Ok(false)),
-                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
-            }
-        })?;
-        let stored = answer?;
-        Ok(Row(match pending {
-            Some(pending) => {
-                let again = Box::new(Again { node: self.clone(), place, update, epoch: slot.epoch });
-                RowState::Here { stored, pending, again }
-            }
-            None => RowState::Stored(stored),
-        }))
-    }
-
-    /// The same over several owners.
-    fn spread_row(&self, place: IndexKey, update: Update, existing: ExistingRow) -> Row {
-        let (node, (tell, told)) = (self.clone(), oneshot::channel());
-        worker::spawn("row of an import", async move {
-            let stored = async {
-                let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
-                // What is to be replaced and differs here is written whatever others hold; they need not be asked.
-                let is_there = |there: &Object| is_there(there, &update.action, existing, time::wall_ms());
-                let differs = existing == ExistingRow::Replace
-                    && node.owns(&place)
-                    && node.0.store.newest(&place).is_ok_and(|here| !here.is_some_and(|here| is_there(&here)));
-                if !differs {
-                    let there = node.read_object(&place, Level::default(), deadline_ms).await?;
-                    if there.is_some_and(|there| is_there(&there)) {
-                        return Ok(false);
-                    }
-                }
-                // Owners that are slow for a moment must not end an import. It is the same operation each time, so it is done once.
-                let until = time::mono() + OPERATION_BUDGET;
-                loop {
-                    let wanted = WriteRequest::new(place.clone(), update.clone(), None);
-                    match node.write(&node.view(), wanted).await {
-                        Err(
-                            NodeError::OutcomeUnknown { .. }
-                            | NodeError::TooFewOwners { .. }
-                            | NodeError::Unknown
-                            | NodeError::Busy,
-                        ) if time::mono() < until => tokio::time::sleep(ROW_PAUSE).await,
-                        written => return written.map(|_done| true),
-                    }
-                }
-            };
-            let _nobody_waits = tell.send(stored.await);
-        });
-        Row(RowState::Elsewhere(told))
-    }
 }
 
 /// Those that keep a key.
@@ -483,87 +378,6 @@ fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
 pub(in crate::node) fn memory() -> Memory {
     let (now_ms, lived_ms) = time::steady_ms();
     Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }
-}
-
-/// A row on its way.
-pub(in crate::node) struct Row(RowState);
-
-enum RowState {
-    /// Nothing to wait for; whether something was written.
-    Stored(bool),
-    Here {
-        stored: bool,
-        pending: Pending,
-        again: Box<Again>,
-    },
-    Elsewhere(oneshot::Receiver<Result<bool, NodeError>>),
-}
-
-impl Row {
-    /// Returns when it is on enough disks, with whether something was written. Blocks.
-    ///
-    /// # Errors
-    /// [`NodeError`].
-    pub(in crate::node) fn durable_blocking(self) -> Result<bool, NodeError> {
-        match self.0 {
-            RowState::Stored(stored) => Ok(stored),
-            RowState::Here { stored, pending, again } => {
-                pending.durable_blocking()?;
-                again.unless_still_alone().map(|()| stored)
-            }
-            RowState::Elsewhere(told) => told.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
-        }
-    }
-}
-
-/// A row that this node stored as the only owner.
-struct Again {
-    node: Node,
-    place: IndexKey,
-    update: Update,
-    epoch: u64,
-}
-
-impl Again {
-    /// Where others came to own it before it was durable, it is theirs as well, as an operation that is known here.
-    fn unless_still_alone(self) -> Result<(), NodeError> {
-        let Self { node, place, update, epoch } = self;
-        if node.view().slot(place.partition()).epoch == epoch {
-            return Ok(());
-        }
-        let (tell, told) = oneshot::channel();
-        worker::spawn("row of an import", async move {
-            let written = node.write(&node.view(), WriteRequest::new(place, update, None)).await;
-            let _nobody_waits = tell.send(written.map(|_done| ()));
-        });
-        told.blocking_recv().unwrap_or(Err(NodeError::Unknown))
-    }
-}
-
-/// What an import does with a key that has a value already.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExistingRow {
-    /// Replaces it, unless it is the same.
-    Replace,
-    /// Leaves it: the import goes on after an interruption, and what others changed meanwhile stays.
-    Keep,
-    /// Leaves it and puts the new one beside it, unless it is there: these were concurrent values elsewhere.
-    Beside,
-}
-
-fn is_there(old: &Object, action: &Action, existing: ExistingRow, now_ms: u64) -> bool {
-    let is_same = |sibling: &Sibling| match (&sibling.content, action) {
-        (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
-            old_type == content_type && old_body == body
-        }
-        (Content::Tombstone, _) | (_, Action::Delete) => false,
-    };
-    let mut live = old.live(now_ms);
-    match existing {
-        ExistingRow::Keep => live.next().is_some(),
-        ExistingRow::Replace => live.next().is_some_and(is_same) && live.next().is_none(),
-        ExistingRow::Beside => live.any(is_same),
-    }
 }
 
 /// `?w=` and `?r=` may only raise.

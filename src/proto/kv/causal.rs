@@ -4,6 +4,7 @@
 //! Source: Preguiça et al. 2010, "Dotted Version Vectors"; Almeida et al. 2014.
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::base::id::{Incarnation, NodeId};
 
@@ -25,8 +26,15 @@ pub struct Dot {
 }
 
 /// For each actor how many of its writes are known; sorted by actor, no zero counters.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct VersionVector(Vec<(Actor, u64)>);
+#[derive(Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+pub struct VersionVector(SmallVec<[(Actor, u64); 3]>);
+
+impl Clone for VersionVector {
+    /// The derived one would copy entry by entry.
+    fn clone(&self) -> Self {
+        Self(SmallVec::from_slice(&self.0))
+    }
+}
 
 impl VersionVector {
     /// Knows nothing.

@@ -2,11 +2,16 @@
 //! what the client is told. Each request has its own core, owned by its coordinator.
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::base::id::NodeId;
 
+pub mod fanout;
 pub mod read;
 pub mod write;
+
+/// Some owners of a key. The usual number needs no allocation.
+pub type Owners = SmallVec<[NodeId; 3]>;
 
 /// A rule: so many of these owners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +37,8 @@ impl Quorum {
 
 /// All owners of some rules, each once, in order.
 #[must_use]
-pub fn owners_of(rules: &[Quorum]) -> Vec<NodeId> {
-    let mut owners = Vec::new();
+pub fn owners_of(rules: &[Quorum]) -> Owners {
+    let mut owners = Owners::new();
     for owner in rules.iter().flat_map(|rule| &rule.owners) {
         if !owners.contains(owner) {
             owners.push(*owner);

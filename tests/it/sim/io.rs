@@ -1,6 +1,6 @@
 //! What the parts of a world share: the queue, the links, chance, the log, the reference and the trace.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::base::id::{NodeId, PartitionId};
@@ -8,6 +8,7 @@ use crate::check::{Promise, Reference, Violation};
 use crate::control::{Change, Log};
 use crate::faults::Faults;
 use crate::net::{Fate, Host, Net};
+use crate::proto::kv::quorum::fanout::Fanout;
 use crate::queue::{Queue, Us};
 use crate::rng::Rng;
 use crate::wire::{Ask, Word};
@@ -119,6 +120,10 @@ pub struct Io {
     pub tombstones: bool,
     /// When the last comparison began.
     pub compared_at: Us,
+    /// When the tombstone of a key was last removed.
+    pub purged_at: BTreeMap<usize, Us>,
+    /// Whom reads ask at first, while things go wrong.
+    pub fanout: Fanout,
     /// Only this one counts as broken.
     pub looks_for: Option<Promise>,
     /// Counts events that were handled.
@@ -155,6 +160,8 @@ impl Io {
             violation: None,
             repaired: 0,
             compared_at: 0,
+            purged_at: BTreeMap::new(),
+            fanout: Fanout::All,
             purged: 0,
             tombstones: false,
             looks_for: None,

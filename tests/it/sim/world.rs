@@ -16,6 +16,7 @@ use crate::node::tombstones::MEMORY_MS;
 use crate::proto::cluster::ring::numbers::Numbers;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::key::{IndexKey, Key};
+use crate::proto::kv::quorum::fanout::Fanout;
 use crate::proto::mutant::Mutant;
 use crate::queue::Us;
 use crate::rng::Rng;
@@ -90,6 +91,9 @@ pub struct World {
     /// Of the last reads, those that are answered.
     last_reads: Vec<bool>,
     calm: bool,
+    /// The last fault, or a later read that met a purge. Its repair gives the tombstone back to some owners, and they have to
+    /// compare and purge once more.
+    disturbed_at: Us,
     ended: bool,
     acked: u64,
     /// What vanished, and is back where it is here no more.
@@ -158,6 +162,9 @@ impl World {
         let reference = Reference::new(&kinds, memory);
         let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
         io.tombstones = tombstones;
+        if plan.seed % 4 == 3 {
+            io.fanout = Fanout::Quorum;
+        }
         Self {
             io,
             nodes,
@@ -165,6 +172,7 @@ impl World {
             next_op: 1,
             last_reads,
             calm: false,
+            disturbed_at: ROUGH,
             ended: false,
             acked: 0,
             gone: BTreeSet::new(),
@@ -291,6 +299,7 @@ impl World {
 
     fn calm(&mut self) {
         self.calm = true;
+        self.io.fanout = Fanout::All;
         self.io.trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
         self.io.old_view_until.fill(0);
@@ -309,7 +318,8 @@ impl World {
     /// Every key must answer a last read by now.
     fn end(&mut self) {
         let going = |node: &Node| node.is_purging() || !node.disk.is_idle();
-        if self.nodes.iter().any(going) && self.io.queue.now() < ROUGH + CALM + PURGE_TIME {
+        let extra = if self.nodes.iter().any(going) { PURGE_TIME } else { 0 };
+        if self.io.queue.now() < self.disturbed_at + CALM + extra {
             // Tombstones that go are gone from one owner, and from one disk, before the other.
             return self.io.queue.after(PURGE_LOOK, Event::End);
         }

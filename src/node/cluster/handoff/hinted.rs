@@ -169,6 +169,7 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Agreed(_)
             | Response::Removed
             | Response::Diagnosis(_)
+            | Response::Merged(_)
             | Response::Task(_) => return None,
         }
     }

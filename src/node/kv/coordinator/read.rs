@@ -15,6 +15,7 @@ use crate::node::kv::coordinator::timer::Timer;
 use crate::node::{Node, worker};
 use crate::proto::kv::key::IndexKey;
 use crate::proto::kv::object::Object;
+use crate::proto::kv::quorum::fanout::Fanout;
 use crate::proto::kv::quorum::read;
 use crate::proto::kv::quorum::read::Read;
 use crate::proto::message::{Request, Response, Sealed, Why, WireKey};
@@ -102,29 +103,53 @@ struct Run {
     /// The slot's floor before anybody was asked.
     floor: u64,
     core: Read,
+    /// All owners were asked and the client still waits: whoever answers now is among the fastest.
+    is_race: bool,
     /// How far the view of an owner has come that refused it.
     ahead: u64,
     waits: FuturesUnordered<Waiting<OwnerAnswer>>,
     timer: Timer,
 }
 
-fn core_of(node: &Node, view: &View, place: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Read)> {
+fn core_of(
+    node: &Node,
+    view: &View,
+    place: &IndexKey,
+    level: Level,
+    deadline_ms: u64,
+) -> Option<(Known, Fanout, Read)> {
     let known = view.bucket(place.bucket())?;
     let slot = view.slot(place.partition());
     let mut read = rule(slot.reads(known.numbers));
+    let now_ms = now_ms();
+    let fanout = node.0.read_sampler.lock().choose(node.who().node, &mut read.owners, now_ms);
     read.owners = node.nearest(read.owners);
     let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
     read.need = read.need.max(more);
     let settle = slot.settles(known.numbers).map(rule).collect();
-    Some((known, Read::new(known.kind, read, settle, now_ms(), deadline_ms)))
+    Some((known, fanout, Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms)))
 }
 
 impl Run {
     fn begin(node: Node, place: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
         let view = node.view();
-        let (known, core) = core_of(&node, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
+        let (known, fanout, core) =
+            core_of(&node, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
         let (waits, floor) = (FuturesUnordered::new(), node.0.store.floor(place.partition()));
-        Ok(Self { node, place, level, deadline_ms, known, view, floor, core, ahead: 0, waits, timer: Timer::default() })
+        Ok(Self {
+            node,
+            place,
+            level,
+            deadline_ms,
+            known,
+            view,
+            floor,
+            core,
+            is_race: fanout == Fanout::All,
+            ahead: 0,
+            waits,
+            timer: Timer::default(),
+        })
     }
 
     /// Up to the answer.
@@ -146,6 +171,7 @@ impl Run {
     }
 
     async fn repair(mut self) {
+        self.is_race = false;
         loop {
             while let Some(effect) = self.core.poll_effect() {
                 match effect {
@@ -171,7 +197,12 @@ impl Run {
         tokio::select! {
             biased;
             Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
-                OwnerAnswer::Owner(from, input) => self.core.handle(from, input, now_ms()),
+                OwnerAnswer::Owner(from, input) => {
+                    if self.is_race && input != read::Input::Refused {
+                        self.node.0.read_sampler.lock().was_fast(from);
+                    }
+                    self.core.handle(from, input, now_ms());
+                }
                 OwnerAnswer::Stale(from, view) => {
                     self.ahead = self.ahead.max(view);
                     self.core.handle(from, read::Input::Stale, now_ms());
@@ -274,6 +305,7 @@ impl Run {
                 | Response::Agreed(_)
                 | Response::Removed
                 | Response::Diagnosis(_)
+                | Response::Merged(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -1,28 +1,25 @@
 //! A write that this node coordinates. It first fetches any version that the client has read and this node lacks, then creates
-//! the new version, sends it to all owners at once, and answers when enough of them hold it.
+//! the new version, sends it to all owners at once, and answers when enough of them hold it. [`batch`](super::batch) carries
+//! the messages.
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
 use crate::base::id::NodeId;
-use crate::base::limits::ANSWER_BUDGET;
 use crate::base::pulse;
-use crate::node::cluster::view::{Lane, View, Waiting, now_ms};
+use crate::node::Node;
+use crate::node::cluster::view::{View, now_ms};
 use crate::node::error::NodeError;
 use crate::node::kv::coordinator::read::Level;
-use crate::node::kv::coordinator::timer::Timer;
 use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
-use crate::node::{Node, worker};
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Context, Dot};
 use crate::proto::kv::object::apply::Outcome;
 use crate::proto::kv::object::{Basis, Condition, Object, Stamp, apply};
-use crate::proto::kv::quorum::write;
 use crate::proto::kv::quorum::write::Write;
-use crate::proto::message::{Request, Response, ResponseFrame, Sealed, Why, WireKey};
+use crate::proto::kv::quorum::{Owners, write};
+use crate::proto::message::{Merge, Merged, Sealed, WireKey};
 use crate::store::partition::{Decision, Pending, StoreError};
 
 /// A write in this node's journal, or on its way there.
@@ -39,6 +36,9 @@ struct CreatedVersion {
     is_repeat: bool,
 }
 
+/// The answer to a write that is under way.
+pub(in crate::node) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
+
 impl Node {
     /// Writes as an owner.
     ///
@@ -46,17 +46,21 @@ impl Node {
     /// [`NodeError`]; [`NodeError::OutcomeUnknown`] where too few owners said in time that they hold it.
     pub(in crate::node) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
         self.bring_what_was_seen(&wanted).await?;
+        self.start_write(wanted)?.await.unwrap_or(Err(NodeError::Unknown))
+    }
+
+    /// Mints the version and starts to replicate it. This node must hold what the write replaces.
+    pub(in crate::node) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
         let minted = self.mint(&wanted)?;
+        let (tell, told) = oneshot::channel();
         if minted.is_repeat
             && let Some(done) = self.0.answered.find(wanted.update.op)
         {
-            return Ok(done);
+            let _receiver_is_here = tell.send(Ok(done));
+        } else {
+            self.replicate(Run::begin(self, wanted, minted, tell)?);
         }
-        let (tell, told) = oneshot::channel();
-        let run = Run::begin(self.clone(), wanted, minted, tell)?;
-        // Goes on after the answer, and when nobody waits for it any more.
-        worker::spawn("write", run.run());
-        told.await.unwrap_or(Err(NodeError::Unknown))
+        Ok(told)
     }
 
     /// What is to be replaced has to be here first: what the client has seen, which might be here under another dot, or what
@@ -125,22 +129,47 @@ impl Node {
     }
 }
 
-/// What was waited for.
-enum OwnerAnswer {
-    Own(write::Input),
-    /// Another owner, asked under the epoch of that number.
-    Owner(NodeId, u64, write::Input),
-    /// An owner's view has come so far, and by it the write is of an older epoch.
-    Stale(NodeId, u64, u64),
-    /// An owner's floor is higher than the one at which what was sent was read.
-    BelowFloor(NodeId, u64, u64),
-    /// An owner is ahead; this node's view has come as far, or time is over.
-    Caught,
+/// What a write needs from its batch.
+pub(super) enum Step {
+    Send {
+        to: Owners,
+        merge: Merge,
+        round: u32,
+    },
+    /// Wait for this node's journal.
+    Sync {
+        pending: Option<Pending>,
+        round: u32,
+    },
+    /// An owner is ahead: wait until this node's view has come as far.
+    Reach {
+        view: u64,
+        until_ms: u64,
+    },
+}
+
+/// What a batch reports to a write.
+#[derive(Clone, Copy)]
+pub(super) enum Event {
+    Journal {
+        round: u32,
+        is_durable: bool,
+    },
+    /// An owner answers what was sent in that epoch and round.
+    Owner {
+        from: NodeId,
+        epoch: u64,
+        round: u32,
+        /// How far its view has come.
+        view: u64,
+        /// `None`: it could not read the message.
+        merged: Option<Merged>,
+    },
+    Timer,
 }
 
 /// One write under way.
-struct Run {
-    node: Node,
+pub(super) struct Run {
     wanted: WriteRequest,
     core: Write,
     /// The view whose rules are counted: what is asked speaks of its epoch.
@@ -155,18 +184,18 @@ struct Run {
     floor: u64,
     /// How far the view of an owner has come that refused it.
     ahead: u64,
-    waits: FuturesUnordered<Waiting<OwnerAnswer>>,
-    timer: Timer,
+    /// The [`Step::Sync`] of the newest version, until the batch takes it.
+    sync: Option<Step>,
+    /// An owner that needs the object once more, as it stands here now.
+    again: Option<NodeId>,
     /// The pauses of the process before the write began.
     pauses: u64,
     tell: Option<oneshot::Sender<Result<Done, NodeError>>>,
-    /// What was sent last: the same for every owner.
-    sent: Option<(u32, Vec<u8>)>,
 }
 
 impl Run {
     fn begin(
-        node: Node,
+        node: &Node,
         wanted: WriteRequest,
         minted: CreatedVersion,
         tell: oneshot::Sender<Result<Done, NodeError>>,
@@ -177,83 +206,49 @@ impl Run {
         let wins = (wanted.update.kind == Kind::Lww).then_some((stamp, dot));
         let (me, deadline_ms) = (node.who().node, wanted.deadline_ms);
         let core = Write::new(me, rules, object, wins, now_ms(), deadline_ms);
-        let (waits, tell) = (FuturesUnordered::new(), Some(tell));
-        let (ahead, sent, timer) = (0, None, Timer::default());
-        let run = Self {
-            node,
-            wanted,
-            core,
-            view,
-            context,
-            stamp,
-            dot,
-            is_repeat,
-            floor,
-            ahead,
-            waits,
-            timer,
-            pauses: pulse::standstills(),
-            tell,
-            sent,
-        };
-        run.await_own(pending);
-        Ok(run)
+        let sync = Some(Step::Sync { pending, round: core.round() });
+        let (ahead, again, pauses, tell) = (0, None, pulse::standstills(), Some(tell));
+        Ok(Self { wanted, core, view, context, stamp, dot, is_repeat, floor, ahead, sync, again, pauses, tell })
     }
 
-    /// The own copy counts when it is durable.
-    fn await_own(&self, pending: Option<Pending>) {
-        let round = self.core.round();
-        self.waits.push(Box::pin(async move {
-            let durable = match pending {
-                Some(pending) => pending.durable().await.is_ok(),
-                None => true,
-            };
-            OwnerAnswer::Own(if durable { write::Input::Held { round, top: None } } else { write::Input::Refused })
-        }));
+    pub(super) fn is_answered(&self) -> bool {
+        self.tell.is_none()
     }
 
-    async fn run(mut self) {
-        let mut moved = self.node.moved();
-        loop {
-            while let Some(effect) = self.core.poll_effect() {
-                self.perform(effect);
-            }
-            // Freed now, its memory is still in the processor's cache for the next write.
-            self.sent = None;
-            let Some(until_ms) = self.core.poll_timeout() else { break };
-            self.wait(&mut moved, until_ms).await;
-        }
+    /// When it needs [`Event::Timer`]; `None` once it has ended.
+    pub(super) fn wakes_at_ms(&self) -> Option<u64> {
+        self.core.poll_timeout()
     }
 
-    async fn wait(&mut self, moved: &mut watch::Receiver<u64>, until_ms: u64) {
-        tokio::select! {
-            biased;
-            Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
-                OwnerAnswer::Own(input) => self.take(self.node.who().node, self.epoch(), input),
-                OwnerAnswer::Owner(from, epoch, input) => self.take(from, epoch, input),
-                OwnerAnswer::Stale(from, epoch, view) => {
+    /// Takes one event. [`Run::perform`] must follow before the next one.
+    pub(super) fn handle(&mut self, node: &Node, event: Event, now_ms: u64) {
+        let (from, input) = match event {
+            _ if self.core.is_done() => return,
+            Event::Timer if self.wakes_at_ms() > Some(now_ms) => return,
+            Event::Timer => return self.core.handle_timeout(now_ms),
+            Event::Journal { round, is_durable: true } => (node.who().node, write::Input::Held { round, top: None }),
+            Event::Journal { .. } => (node.who().node, write::Input::Refused),
+            // The owner was asked again in the new epoch, and that answer counts.
+            Event::Owner { epoch, .. } if epoch != self.epoch() => return,
+            Event::Owner { from, round, view, merged, .. } => match merged {
+                Some(Merged::Held(top)) => (from, write::Input::Held { round, top }),
+                Some(Merged::Refused) => (from, write::Input::Refused),
+                Some(Merged::Stale) => {
                     self.ahead = self.ahead.max(view);
-                    if epoch == self.epoch() {
-                        self.core.handle(from, write::Input::Stale, now_ms());
-                    }
+                    (from, write::Input::Stale)
                 }
-                OwnerAnswer::BelowFloor(from, epoch, floor) if epoch == self.epoch() => self.send_again(from, floor),
-                OwnerAnswer::BelowFloor(..) => {}
-                OwnerAnswer::Caught => self.refresh(),
+                Some(Merged::BelowFloor(floor)) => {
+                    node.0.store.raise_floor(self.wanted.place.partition(), floor);
+                    self.again = Some(from);
+                    return;
+                }
+                None => {
+                    self.again = Some(from);
+                    return;
+                }
             },
-            Ok(()) = moved.changed() => self.refresh(),
-            () = self.timer.until(until_ms) => self.core.handle_timeout(now_ms()),
-        }
-    }
-
-    /// Nothing is counted by rules that this node knows to be over. Whoever was asked under an earlier epoch was asked once
-    /// more, and its later answer counts.
-    fn take(&mut self, from: NodeId, epoch: u64, input: write::Input) {
-        let own = from == self.node.who().node;
-        self.refresh();
-        if own || epoch == self.epoch() {
-            self.core.handle(from, input, now_ms());
-        }
+        };
+        self.core.handle(from, input, now_ms);
     }
 
     /// The one whose rules are counted.
@@ -261,93 +256,87 @@ impl Run {
         self.view.slot(self.wanted.place.partition()).epoch
     }
 
-    fn perform(&mut self, effect: write::Effect) {
-        match effect {
-            write::Effect::Send { to, object, round } => self.send(to, &object, round),
-            write::Effect::Hint { to } => self.node.missed(to, &self.wanted.place),
-            write::Effect::Remint { above } => self.remint(above),
-            write::Effect::Refresh => {
-                let (node, index, until_ms) = (self.node.clone(), self.ahead, self.wanted.deadline_ms);
-                self.waits.push(Box::pin(async move {
-                    node.reach(index, until_ms).await;
-                    OwnerAnswer::Caught
-                }));
+    /// Performs the core's effects, and passes on those that wait for something.
+    pub(super) fn perform(&mut self, node: &Node, out: &mut dyn FnMut(Step)) {
+        self.perform_effects(node, out);
+        // Only now: reading again moves the floor, which must fit each object that is sent.
+        if let Some(to) = self.again.take() {
+            match self.read_again(node) {
+                Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
+                None => self.core.handle(to, write::Input::Refused, now_ms()),
             }
-            write::Effect::Answer(answer) => {
-                let result = match answer {
-                    write::Answer::Ok { acked_by } => {
-                        let (update, context) = (&self.wanted.update, self.context.clone());
-                        let done = Done { context, stamp: self.stamp, acked_by };
-                        if update.keyed && update.kind == Kind::Lww {
-                            self.node.0.answered.keep(update.op, done.clone());
-                        }
-                        Ok(done)
+            self.perform_effects(node, out);
+        }
+        self.sync.take().into_iter().for_each(out);
+    }
+
+    fn perform_effects(&mut self, node: &Node, out: &mut dyn FnMut(Step)) {
+        let mut next = self.core.poll_effect();
+        while let Some(effect) = next {
+            match effect {
+                write::Effect::Send { to, object, round } => {
+                    // The object is encoded once for all its owners.
+                    let mut owners = Owners::from_slice(&[to]);
+                    next = self.core.poll_effect();
+                    while let Some(write::Effect::Send { to, object: same, .. }) = &next
+                        && Arc::ptr_eq(same, &object)
+                    {
+                        owners.push(*to);
+                        next = self.core.poll_effect();
                     }
-                    write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
-                };
-                if let Some(tell) = self.tell.take() {
-                    let _client_gone = tell.send(result);
+                    out(self.send(owners, &object, round));
+                    continue;
                 }
+                write::Effect::Hint { to } => node.missed(to, &self.wanted.place),
+                write::Effect::Remint { above } => self.remint(node, above),
+                write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
+                write::Effect::Answer(answer) => self.answer(node, answer),
             }
+            next = self.core.poll_effect();
         }
     }
 
-    fn send(&mut self, to: NodeId, object: &Object, round: u32) {
-        let body = match self.sent.take() {
-            Some((sent, body)) if sent == round => body,
-            _ => {
-                let place = &self.wanted.place;
-                let request = Request::Merge { place: WireKey::from(place), object: Sealed::of(place, object), round };
-                let left_ms = self.wanted.deadline_ms.saturating_sub(now_ms());
-                self.node.question_at(&self.view, place.partition(), self.floor, left_ms, request)
+    fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
+        let (place, epoch, floor) = (&self.wanted.place, self.epoch(), self.floor);
+        let merge = Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor };
+        Step::Send { to, merge, round }
+    }
+
+    fn answer(&mut self, node: &Node, answer: write::Answer) {
+        let result = match answer {
+            write::Answer::Ok { acked_by } => {
+                let (update, context) = (&self.wanted.update, self.context.clone());
+                let done = Done { context, stamp: self.stamp, acked_by };
+                if update.keyed && update.kind == Kind::Lww {
+                    node.0.answered.keep(update.op, done.clone());
+                }
+                Ok(done)
             }
+            write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
         };
-        let answer = self.node.ask(to, Lane::Requests, &body, ANSWER_BUDGET);
-        self.sent = Some((round, body));
-        let epoch = self.epoch();
-        self.waits.push(Box::pin(async move {
-            let input = match answer.await {
-                Ok(ResponseFrame { response: Response::Held { top, round }, .. }) => write::Input::Held { round, top },
-                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => {
-                    return OwnerAnswer::Stale(to, epoch, view);
-                }
-                Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
-                    return OwnerAnswer::BelowFloor(to, epoch, floor);
-                }
-                Ok(_) | Err(_) => write::Input::Refused,
-            };
-            OwnerAnswer::Owner(to, epoch, input)
-        }));
+        if let Some(tell) = self.tell.take() {
+            let _client_gone = tell.send(result);
+        }
     }
 
     /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
     /// own journal has refused the write.
-    fn read_again(&mut self) -> Option<Arc<Object>> {
-        let (store, place) = (&self.node.0.store, &self.wanted.place);
+    fn read_again(&mut self, node: &Node) -> Option<Arc<Object>> {
+        let (store, place) = (&node.0.store, &self.wanted.place);
         self.floor = store.floor(place.partition());
         let newest = store.newest(place).ok().flatten();
         newest.filter(|object| object.context.covers(self.dot))
     }
 
-    /// An owner holds nothing of the key, and its floor has risen since the object was read here.
-    fn send_again(&mut self, to: NodeId, floor: u64) {
-        self.node.0.store.raise_floor(self.wanted.place.partition(), floor);
-        self.sent = None;
-        match self.read_again() {
-            Some(object) => self.send(to, &object, self.core.round()),
-            None => self.core.handle(to, write::Input::Refused, now_ms()),
-        }
-    }
-
     /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
     /// where nobody waits for it any more: its client may have written again since.
-    fn remint(&mut self, above: Stamp) {
+    fn remint(&mut self, node: &Node, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
             || now_ms() >= self.wanted.deadline_ms;
         // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
-        let owns = self.node.owns(&self.wanted.place);
-        let (node, store) = (&self.node, &self.node.0.store);
+        let owns = node.owns(&self.wanted.place);
+        let store = &node.0.store;
         let (actor, update, (dot, is_repeat)) = (store.actor(), &self.wanted.update, (self.dot, self.is_repeat));
         let floor = store.floor(self.wanted.place.partition());
         let reminted = store.update(&self.wanted.place, |old, next| {
@@ -364,22 +353,21 @@ impl Run {
         if let Ok((pending, Some((object, dot, context, stamp)))) = reminted {
             (self.context, self.stamp, self.dot, self.floor) = (context, stamp, dot, floor);
             self.core.resend(object, (stamp, dot), now_ms());
-            self.await_own(pending);
+            self.sync = Some(Step::Sync { pending, round: self.core.round() });
         } else {
-            self.core.handle(self.node.who().node, write::Input::Refused, now_ms());
+            self.core.handle(node.who().node, write::Input::Refused, now_ms());
         }
     }
 
-    /// Begins again under the rules of a newer epoch.
-    fn refresh(&mut self) {
-        let (view, partition) = (self.node.view(), self.wanted.place.partition());
-        if view.slot(partition).epoch != self.view.slot(partition).epoch
-            && let Some(rules) = write_rules(&view, &self.wanted.place, self.wanted.w)
+    /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
+    pub(super) fn refresh(&mut self, node: &Node, view: &Arc<View>) {
+        if view.slot(self.wanted.place.partition()).epoch != self.epoch()
+            && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
         {
-            (self.view, self.sent) = (view, None);
+            self.view = Arc::clone(view);
             // New owners know no floor of before: they get what was read in their epoch. What the own journal refused
             // nobody is sent any more.
-            if let Some(object) = self.read_again() {
+            if let Some(object) = self.read_again(node) {
                 self.core.restart(rules, object, now_ms());
             }
         }

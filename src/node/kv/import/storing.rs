@@ -5,14 +5,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::base::limits::{IMPORT_ERRORS_MAX, IMPORT_ROWS_IN_FLIGHT, OPERATION_BUDGET};
+use crate::base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ERRORS_MAX, OPERATION_BUDGET};
 use crate::base::time;
 use crate::node::Node;
 use crate::node::error::NodeError;
+use crate::node::kv::import::row_write::{ExistingRow, RowWrite};
 use crate::node::kv::import::rows::Entry;
 use crate::node::kv::import::{ImportProgress, ImportReport, RowError};
-use crate::node::kv::requests;
-use crate::node::kv::requests::ExistingRow;
 use crate::proto::control::Bucket;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::key::Key;
@@ -60,7 +59,10 @@ pub(in crate::node) struct Storing {
     node: Node,
     bucket: Bucket,
     existing: ExistingRow,
-    in_flight: VecDeque<(u64, requests::Row)>,
+    /// With their lines and weights.
+    in_flight: VecDeque<(u64, usize, RowWrite)>,
+    /// The sum of those weights.
+    weight: usize,
     report: ImportReport,
     progress: Progress,
 }
@@ -73,7 +75,7 @@ impl Storing {
         report: ImportReport,
         progress: Progress,
     ) -> Self {
-        Self { node, bucket, existing, in_flight: VecDeque::new(), report, progress }
+        Self { node, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress }
     }
 
     /// Waits for the last of them.
@@ -155,23 +157,32 @@ impl Storing {
             }
         };
         match row {
-            Ok(row) => self.in_flight.push_back((line, row)),
+            Ok(row) => {
+                let weight = row.weight(&action);
+                self.weight += weight;
+                self.in_flight.push_back((line, weight, row));
+            }
             Err(error) => self.ended(line, Err(error))?,
         }
-        if self.in_flight.len() >= IMPORT_ROWS_IN_FLIGHT {
-            self.wait_until(IMPORT_ROWS_IN_FLIGHT / 2)?;
+        if self.weight >= IMPORT_BYTES_IN_FLIGHT {
+            self.wait_until(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
         Ok(())
     }
 
-    /// Waits for the oldest rows until so many are left.
+    /// Waits for the oldest rows until so much weight is left.
     fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
-        while self.in_flight.len() > left {
-            if let Some((line, row)) = self.in_flight.pop_front() {
-                self.ended(line, row.durable_blocking())?;
-            }
+        // Two passes, so that rows which need another try get it side by side.
+        let mut oldest = Vec::new();
+        while self.weight > left
+            && let Some((line, weight, row)) = self.in_flight.pop_front()
+        {
+            self.weight -= weight;
+            oldest.push((line, row.after_first_try(&self.node)));
         }
-        Ok(())
+        oldest
+            .into_iter()
+            .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.node))))
     }
 
     fn ended(&mut self, line: u64, stored: Result<bool, NodeError>) -> Result<(), NodeError> {

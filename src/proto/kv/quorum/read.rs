@@ -7,7 +7,8 @@
 //! been acked. Every later read and every new owner then meets one of them. If R is less than W, R owners suffice. Such
 //! a bucket gets reads that need few owners, and guarantees only acked values.
 //!
-//! Read repair follows the answer: the read stays open for a while and updates the owners that are behind.
+//! Read repair follows the answer: the read stays open for a while and updates the owners that are behind. With
+//! [`Fanout::Quorum`] it asks only R owners, as long as those agree in time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::Context;
 use crate::proto::kv::object::Object;
 use crate::proto::kv::object::merge::merge;
-use crate::proto::kv::quorum::{Quorum, owners_of};
+use crate::proto::kv::quorum::fanout::Fanout;
+use crate::proto::kv::quorum::{Owners, Quorum, owners_of};
 use crate::proto::mutant::Mutant;
 
 #[cfg(test)]
@@ -122,6 +124,8 @@ pub struct Read {
     read: Quorum,
     settle: Vec<Quorum>,
     owners: Vec<Owner>,
+    /// So many of them, from the first on, were asked.
+    asked: usize,
     /// The merge of all objects so far.
     merged: Option<Arc<Object>>,
     /// How often that has grown.
@@ -138,8 +142,8 @@ impl Read {
     /// A read of `read`, whose owners are in the order in which they should be asked; `settle` are the rules under which
     /// the key is written, each with the number of owners that settles a value: the smaller of its R and W.
     #[must_use]
-    pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, now_ms: u64, deadline_ms: u64) -> Self {
-        let mut all = read.owners.clone();
+    pub fn new(kind: Kind, read: Quorum, settle: Vec<Quorum>, fanout: Fanout, now_ms: u64, deadline_ms: u64) -> Self {
+        let mut all = Owners::from_slice(&read.owners);
         for owner in owners_of(&settle) {
             if !all.contains(&owner) {
                 all.push(owner);
@@ -151,6 +155,7 @@ impl Read {
             read,
             settle,
             owners: all.into_iter().map(owner).collect(),
+            asked: 0,
             merged: None,
             round: 0,
             hedge_at_ms: now_ms + HEDGE_MS,
@@ -160,13 +165,17 @@ impl Read {
             todo: VecDeque::new(),
         };
         let _first = this.ask_object();
-        for at in 0..this.owners.len() {
-            if let Some(owner) = this.owners.get(at).filter(|owner| !owner.asked_object) {
-                this.todo.push_back(Effect::AskDigest { to: owner.id });
-            }
-        }
+        this.ask_digests(if fanout == Fanout::All { usize::MAX } else { this.read.need });
         this.decide(now_ms);
         this
+    }
+
+    /// Makes sure that the first `count` owners are asked.
+    fn ask_digests(&mut self, count: usize) {
+        for owner in self.owners.iter().take(count).skip(self.asked).filter(|owner| !owner.asked_object) {
+            self.todo.push_back(Effect::AskDigest { to: owner.id });
+        }
+        self.asked = self.asked.max(count);
     }
 
     /// Asks the next owner of the read for its object; false where nobody is left.
@@ -200,7 +209,12 @@ impl Read {
                 self.todo.clear();
                 return self.todo.push_back(Effect::Refresh);
             }
-            Input::Refused => OwnerState::Gone,
+            Input::Refused => {
+                if !self.answered {
+                    self.ask_digests(usize::MAX);
+                }
+                OwnerState::Gone
+            }
         };
         if let Some(owner) = self.owners.get_mut(at) {
             // What an owner has said it holds it still does, whatever an older answer says.
@@ -243,13 +257,14 @@ impl Read {
             return;
         }
         if self.is_missing_objects() {
-            return;
+            return self.ask_digests(usize::MAX);
         }
         let holders = self.holders();
         if Mutant::NoWriteBack.is_on() || self.settle.iter().all(|rule| rule.is_met(&holders, 0)) {
             self.answer(Answer::Found(self.merged.clone()), now_ms);
             return self.repair();
         }
+        self.ask_digests(usize::MAX);
         let silent: Vec<_> =
             self.owners.iter().filter(|owner| owner.known == OwnerState::Gone).map(|owner| owner.id).collect();
         if !self.settle.iter().all(|rule| rule.can_be_met(&silent)) {
@@ -278,7 +293,7 @@ impl Read {
     }
 
     /// The owners that hold all that was read.
-    fn holders(&self) -> Vec<NodeId> {
+    fn holders(&self) -> Owners {
         let Some(merged) = &self.merged else { return self.owners.iter().map(|owner| owner.id).collect() };
         let holds = |owner: &&Owner| match &owner.known {
             OwnerState::Digest(Some(context)) | OwnerState::Object(Some(context)) => context.includes(&merged.context),
@@ -330,6 +345,7 @@ impl Read {
             let has_object = self.answered_by().any(|owner| matches!(owner.known, OwnerState::Object(_)));
             let more = now_ms < self.deadline_ms && !has_object && self.ask_object();
             self.hedge_at_ms = if more { now_ms + HEDGE_MS } else { u64::MAX };
+            self.ask_digests(usize::MAX);
         }
         if !self.answered && now_ms >= self.deadline_ms {
             let (answered, need) = (self.answered_by().count(), self.read.need);
@@ -346,6 +362,8 @@ impl Read {
     /// Whether it needs nothing more.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        self.answered && self.todo.is_empty() && self.owners.iter().all(|owner| owner.known != OwnerState::Nothing)
+        self.answered
+            && self.todo.is_empty()
+            && self.owners.iter().take(self.asked).all(|owner| owner.known != OwnerState::Nothing)
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::base::id::NodeId;
 use crate::proto::kv::causal::Dot;
 use crate::proto::kv::object::{Object, Stamp};
-use crate::proto::kv::quorum::{Quorum, owners_of};
+use crate::proto::kv::quorum::{Owners, Quorum, owners_of};
 use crate::proto::mutant::Mutant;
 
 #[cfg(test)]
@@ -101,9 +101,9 @@ pub struct Write {
     above: Option<Stamp>,
     /// Owners that have merged this write, where another one stands above it.
     beaten_at: Vec<NodeId>,
-    held: Vec<NodeId>,
+    held: Owners,
     /// Owners that have not answered yet, and will not be counted silent before `silent_at_ms`.
-    asked: Vec<NodeId>,
+    asked: Owners,
     /// Owners that refused it as of an older epoch; they are asked again under the next one, or told later.
     refused_as_stale: Vec<NodeId>,
     stale: bool,
@@ -133,8 +133,8 @@ impl Write {
             round: 0,
             above: None,
             beaten_at: Vec::new(),
-            held: Vec::new(),
-            asked: Vec::new(),
+            held: Owners::new(),
+            asked: Owners::new(),
             refused_as_stale: Vec::new(),
             stale: false,
             answered: false,
@@ -224,9 +224,9 @@ impl Write {
         }
         let less = usize::from(Mutant::AckAtWMinusOne.is_on());
         if self.rules.iter().all(|rule| rule.is_met(&self.held, less)) {
-            return self.answer(Answer::Ok { acked_by: self.held.clone() });
+            return self.answer(Answer::Ok { acked_by: self.held.to_vec() });
         }
-        let told: Vec<_> = self.held.iter().chain(&self.beaten_at).copied().collect();
+        let told: Owners = self.held.iter().chain(&self.beaten_at).copied().collect();
         if let Some(above) = self.above
             && self.rules.iter().all(|rule| rule.is_met(&told, 0))
         {
@@ -238,7 +238,7 @@ impl Write {
         }
         // Whoever refused may be there again before the deadline; but nobody waits where nobody is left to answer.
         if self.asked.is_empty() {
-            self.answer(Answer::Unknown { acked_by: self.held.clone() });
+            self.answer(Answer::Unknown { acked_by: self.held.to_vec() });
         }
     }
 
@@ -321,7 +321,7 @@ impl Write {
             for owner in self.asked.clone() {
                 self.miss(owner);
             }
-            self.answer(Answer::Unknown { acked_by: self.held.clone() });
+            self.answer(Answer::Unknown { acked_by: self.held.to_vec() });
         }
         self.decide();
     }

@@ -370,7 +370,7 @@ impl Node {
             read.need = read.owners.len();
         }
         let settle = slot.settles(bucket.numbers).map(rule).collect();
-        let core = Read::new(bucket.kind, read, settle, io.now_ms(), deadline / 1000);
+        let core = Read::new(bucket.kind, read, settle, io.fanout, io.now_ms(), deadline / 1000);
         let work = Work::Read { core: Box::new(core), place };
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let job = self.new_job(io, Job { reply, epoch: slot.epoch, floor, ..Job::new(work) });

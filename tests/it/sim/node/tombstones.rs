@@ -271,6 +271,7 @@ impl Node {
                 io.trace(|| format!("n{} lets the tombstone of k{place} go", self.id));
                 count += 1;
                 io.purged += 1;
+                io.purged_at.insert(usize::from(*place), io.queue.now());
                 if let Some(to) = to {
                     *self.purges.removing.entry(to).or_default() += 1;
                 }

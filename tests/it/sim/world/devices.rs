@@ -17,6 +17,9 @@ const TURN: Us = 4_000_000;
 /// By then the first machines are a cluster, and own what they are to own.
 const FORMED: Us = 4_000_000;
 
+/// A removal reaches a slow disk within this time. Until then reads find the tombstone.
+const REMOVAL_TIME: crate::queue::Us = 1_000_000;
+
 impl World {
     /// A device's turn: it begins something, or has waited long enough.
     pub(super) fn client_turn(&mut self, client: usize, turn: u64) {
@@ -153,6 +156,9 @@ impl World {
                 let checked = self.io.reference.read_ends(now, doing.place, began, found.as_deref());
                 self.io.trace(|| format!("c{client} found k{} {}", doing.place, words::object(found.as_deref())));
                 self.io.check(checked);
+                if found.is_some() && self.io.purged_at.get(&doing.place).is_some_and(|at| now < at + REMOVAL_TIME) {
+                    self.disturbed_at = self.disturbed_at.max(now);
+                }
                 self.clients[client].seen[doing.place] = found.map(|object| object.context.clone());
                 if self.calm && now > crate::world::ROUGH + LAST_READS {
                     self.last_reads[doing.place] = true;

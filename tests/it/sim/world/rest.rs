@@ -3,7 +3,7 @@
 use crate::check::{Promise, Violation};
 use crate::io::host_of;
 use crate::queue::Us;
-use crate::world::{ROUGH, World};
+use crate::world::World;
 
 /// So long after the last fault nothing differs any more: all roots are the same.
 const QUIET: Us = 10_000_000;
@@ -25,7 +25,7 @@ impl World {
                 return unwell(format!("n{} has to tell of {:?}", node.id, node.hints));
             }
         }
-        if self.io.compared_at > ROUGH + QUIET {
+        if self.io.compared_at > self.disturbed_at + QUIET {
             return unwell(format!("owners compared what they hold, at {}", self.io.compared_at));
         }
         for number in (0..self.io.partition_of.len()).filter(|_| self.io.tombstones) {

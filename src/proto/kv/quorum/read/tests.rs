@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Answer, Effect, HEDGE_MS, Input, Read};
+use super::{Answer, Effect, Fanout, HEDGE_MS, Input, Read};
 use crate::base::codec::Blob;
 use crate::base::id::{Incarnation, NodeId};
 use crate::proto::kv::bucket::Kind;
@@ -17,7 +17,7 @@ fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
 }
 
 fn begun(read: Quorum, settle: Vec<Quorum>) -> Read {
-    Read::new(Kind::Siblings, read, settle, 0, DEADLINE)
+    Read::new(Kind::Siblings, read, settle, Fanout::All, 0, DEADLINE)
 }
 
 /// R = W = 2 of three at rest.
@@ -174,4 +174,32 @@ fn a_read_of_an_older_epoch_begins_again_and_says_nothing() {
     assert_eq!(effects(&mut read), [Effect::Refresh]);
     read.handle(NodeId(3), digest(&value(1)), 2);
     assert!(!effects(&mut read).iter().any(|effect| matches!(effect, Effect::Answer(_))));
+}
+
+/// A read of a busy node, after the first owner's answer.
+fn narrow(value: &Arc<Object>) -> Read {
+    let mut read = Read::new(Kind::Siblings, rule(1..=3, 2), vec![rule(1..=3, 2)], Fanout::Quorum, 0, DEADLINE);
+    read.handle(NodeId(1), object(value), 0);
+    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(1) }, Effect::AskDigest { to: NodeId(2) }]);
+    read
+}
+
+#[test]
+fn a_narrow_read_ends_when_r_owners_agree() {
+    let mut read = narrow(&value(1));
+    read.handle(NodeId(2), digest(&value(1)), 1);
+    assert_eq!(effects(&mut read), [found(&value(1))]);
+    assert!(read.is_done());
+}
+
+#[test]
+fn a_narrow_read_asks_the_rest_when_an_owner_refuses_differs_or_is_late() {
+    for input in [Some(Input::Refused), Some(Input::Digest(None)), Some(digest(&value(2))), None] {
+        let mut read = narrow(&value(1));
+        match input.clone() {
+            Some(input) => read.handle(NodeId(2), input, 1),
+            None => read.handle_timeout(HEDGE_MS),
+        }
+        assert!(effects(&mut read).contains(&Effect::AskDigest { to: NodeId(3) }), "{input:?}");
+    }
 }

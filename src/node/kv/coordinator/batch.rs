@@ -1,0 +1,244 @@
+//! Drives the writes that begin at the same moment as one batch: one task, one timer, and one message to each owner. Each write
+//! keeps its own quorum core, and its client gets the answer as soon as that core has it.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES, WRITE_BATCH_WAIT_MAX, WRITE_BATCHES_AT_ONCE};
+use crate::base::time;
+use crate::node::cluster::view::{Lane, Waiting, now_ms};
+use crate::node::kv::coordinator::timer::Timer;
+use crate::node::kv::coordinator::write::{Event, Run, Step};
+use crate::node::{Node, worker};
+use crate::proto::kv::quorum::Owners;
+use crate::proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
+use crate::store::partition::Pending;
+
+/// The writes that wait for the next batch.
+pub(in crate::node) struct Batcher {
+    next: Mutex<Vec<Run>>,
+    /// A batch holds a permit until its clients have their answers. The next one grows meanwhile.
+    turns: Arc<Semaphore>,
+}
+
+impl Default for Batcher {
+    fn default() -> Self {
+        Self { next: Mutex::default(), turns: Arc::new(Semaphore::new(WRITE_BATCHES_AT_ONCE)) }
+    }
+}
+
+impl Node {
+    /// Drives a write to its end, also past its answer and when its client has gone.
+    pub(super) fn replicate(&self, run: Run) {
+        let mut next = self.0.batcher.next.lock();
+        next.push(run);
+        let is_first = next.len() == 1;
+        drop(next);
+        if is_first {
+            worker::spawn("write", self.clone().run_batch());
+        }
+    }
+
+    async fn run_batch(self) {
+        let turn = Arc::clone(&self.0.batcher.turns).acquire_owned();
+        let turn = tokio::time::timeout(WRITE_BATCH_WAIT_MAX, turn).await.ok().and_then(Result::ok);
+        // Requests that have arrived already join in.
+        tokio::task::yield_now().await;
+        let writes = std::mem::take(&mut *self.0.batcher.next.lock());
+        Batch { node: self, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+    }
+}
+
+struct Batch {
+    node: Node,
+    writes: Vec<Run>,
+    /// Each yields events for some writes, by their index.
+    waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
+    /// An owner runs a release without [`Request::Merges`].
+    sends_singly: bool,
+}
+
+/// Objects that go to the same owners.
+struct Message {
+    to: Owners,
+    merges: Vec<Merge>,
+    /// Index, epoch and round of the write behind each merge.
+    writes: Vec<(usize, u64, u32)>,
+    bytes: usize,
+}
+
+impl Batch {
+    async fn run(mut self, mut turn: Option<OwnedSemaphorePermit>) {
+        let (mut moved, mut timer) = (self.node.moved(), Timer::default());
+        let mut events = Vec::new();
+        self.perform();
+        loop {
+            self.handle(std::mem::take(&mut events));
+            self.perform();
+            if self.writes.iter().all(Run::is_answered) {
+                drop(turn.take());
+            }
+            let Some(until_ms) = self.writes.iter().filter_map(Run::wakes_at_ms).min() else { return };
+            tokio::select! {
+                biased;
+                Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,
+                Ok(()) = moved.changed() => {}
+                () = timer.until(until_ms) => events.extend((0..self.writes.len()).map(|at| (at, Event::Timer))),
+            }
+        }
+    }
+
+    fn handle(&mut self, events: Vec<(usize, Event)>) {
+        // The view comes first: no answer counts under rules that this node knows to be over.
+        let (view, now_ms) = (self.node.view(), now_ms());
+        self.writes.iter_mut().for_each(|run| run.refresh(&self.node, &view));
+        for (at, event) in events {
+            self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
+            if let Some(run) = self.writes.get_mut(at) {
+                run.handle(&self.node, event, now_ms);
+            }
+        }
+    }
+
+    /// Starts what the writes need next.
+    fn perform(&mut self) {
+        let (mut messages, mut syncs) = (Vec::new(), Vec::new());
+        let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
+        for (at, run) in self.writes.iter_mut().enumerate() {
+            run.perform(&self.node, &mut |step| match step {
+                Step::Send { to, merge, round } => pack(&mut messages, room, to, merge, (at, round)),
+                Step::Sync { pending, round } => syncs.push((at, round, pending)),
+                Step::Reach { view, until_ms } => {
+                    let node = self.node.clone();
+                    self.waits.push(Box::pin(async move {
+                        node.reach(view, until_ms).await;
+                        Vec::new()
+                    }));
+                }
+            });
+        }
+        messages.into_iter().for_each(|message| self.send(message));
+        if !syncs.is_empty() {
+            self.waits.push(Box::pin(synced(syncs)));
+        }
+    }
+
+    fn send(&self, Message { to, merges, writes, .. }: Message) {
+        let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
+            Ok([Merge { place, object, epoch, floor }]) => (epoch, floor, Request::Merge { place, object, round: 0 }),
+            Err(merges) => (0, 0, Request::Merges(merges)),
+        };
+        let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.node.stamp());
+        let view = self.node.view().index;
+        let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
+        for from in to {
+            let (answer, writes) = (self.node.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
+            self.waits.push(Box::pin(async move {
+                let (answer, count) = (answer.await.ok(), writes.len());
+                let event = |(nth, (at, epoch, round))| {
+                    let merged = answer.as_ref().map_or(Some(Merged::Refused), |answer| outcome(answer, nth, count));
+                    let view = answer.as_ref().map_or(0, |answer| answer.view);
+                    (at, Event::Owner { from, epoch, round, view, merged })
+                };
+                writes.into_iter().enumerate().map(event).collect()
+            }));
+        }
+    }
+}
+
+/// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new one.
+fn pack(messages: &mut Vec<Message>, room: usize, mut to: Owners, merge: Merge, (at, round): (usize, u32)) {
+    to.sort_unstable();
+    let (bytes, write) = (merge.bytes_about(), (at, merge.epoch, round));
+    match messages.iter_mut().rfind(|message| message.bytes + bytes <= room && message.to == to) {
+        Some(message) => {
+            message.merges.push(merge);
+            message.writes.push(write);
+            message.bytes += bytes;
+        }
+        None => messages.push(Message { to, merges: vec![merge], writes: vec![write], bytes }),
+    }
+}
+
+/// What an answer to `count` merges says of one of them; `None` where the owner could not read the message.
+fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Option<Merged> {
+    match (&answer.response, count) {
+        (Response::Merged(all), _) => Some(all.get(nth).copied().unwrap_or(Merged::Refused)),
+        (_, 2..) => None,
+        (Response::Held { top, .. }, _) => Some(Merged::Held(*top)),
+        (Response::Refused(Why::Stale), _) => Some(Merged::Stale),
+        (Response::Refused(Why::BelowFloor), _) => Some(Merged::BelowFloor(answer.floor)),
+        _ => Some(Merged::Refused),
+    }
+}
+
+/// Waits for this node's journal. The newest record goes first, so that the task wakes once.
+async fn synced(syncs: Vec<(usize, u32, Option<Pending>)>) -> Vec<(usize, Event)> {
+    let mut events = Vec::with_capacity(syncs.len());
+    for (at, round, pending) in syncs.into_iter().rev() {
+        let is_durable = match pending {
+            Some(pending) => pending.durable().await.is_ok(),
+            None => true,
+        };
+        events.push((at, Event::Journal { round, is_durable }));
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::{BucketId, NodeId};
+    use crate::proto::kv::key::{IndexKey, Key};
+    use crate::proto::kv::object::Object;
+    use crate::proto::message::{Sealed, WireKey};
+
+    /// The writes in each message, where a message has room for so many merges.
+    fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
+        let place = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
+        let merge =
+            Merge { place: WireKey::from(&place), object: Sealed::of(&place, &Object::default()), epoch: 1, floor: 0 };
+        let mut messages = Vec::new();
+        for (at, to) in owners.iter().enumerate() {
+            pack(
+                &mut messages,
+                room * merge.bytes_about(),
+                Owners::from_slice(&to.map(NodeId)),
+                merge.clone(),
+                (at, 0),
+            );
+        }
+        messages.iter().map(|message| message.writes.iter().map(|write| write.0).collect()).collect()
+    }
+
+    #[test]
+    fn merges_for_the_same_owners_share_a_message_while_it_has_room() {
+        let owners = [[2, 3], [2, 4], [3, 2], [2, 3]];
+        assert_eq!(packed(2, &owners), [vec![0, 2], vec![1], vec![3]]);
+        assert_eq!(packed(0, &owners), [[0], [1], [2], [3]]);
+    }
+
+    #[test]
+    fn each_write_gets_its_own_outcome_and_an_older_release_is_asked_again() {
+        let frame = |response| ResponseFrame {
+            view: 1,
+            steady_ms: 0,
+            standing: None,
+            floor: 7,
+            purged: None,
+            stamp: 0,
+            response,
+        };
+        let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
+        let outcomes = [0, 1, 2].map(|nth| outcome(&short, nth, 3));
+        assert_eq!(outcomes, [Merged::Stale, Merged::Held(None), Merged::Refused].map(Some));
+        assert_eq!(outcome(&frame(Response::Refused(Why::NotYet)), 0, 3), None);
+        for single in [Merged::Held(None), Merged::Stale, Merged::BelowFloor(7), Merged::Refused] {
+            assert_eq!(outcome(&frame(single.response(0)), 0, 1), Some(single));
+        }
+    }
+}

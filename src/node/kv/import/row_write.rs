@@ -1,0 +1,207 @@
+//! Writes one row of an import or a restore. The importing thread starts many rows, and waits for each of them later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::base::limits::{IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
+use crate::base::time;
+use crate::node::cluster::view::now_ms;
+use crate::node::error::NodeError;
+use crate::node::kv::coordinator::WriteRequest;
+use crate::node::kv::coordinator::read::Level;
+use crate::node::kv::coordinator::write::PendingWrite;
+use crate::node::{Node, worker};
+use crate::proto::control::Bucket;
+use crate::proto::kv::bucket::Kind;
+use crate::proto::kv::causal::Context;
+use crate::proto::kv::key::{IndexKey, Key};
+use crate::proto::kv::object::apply::Outcome;
+use crate::proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update, apply};
+use crate::store::partition::{Decision, Pending};
+
+/// Between two tries to write a row of an import.
+const ROW_PAUSE: Duration = Duration::from_millis(200);
+
+/// A row on its way to the disks.
+pub(in crate::node) enum RowWrite {
+    /// Nothing to wait for; whether something was written.
+    Stored(bool),
+    /// This node was the only owner in that epoch.
+    Alone { stored: bool, pending: Pending, epoch: u64, wanted: WriteRequest },
+    /// It is in a batch for the other owners.
+    Batched { pending: PendingWrite, wanted: WriteRequest },
+    /// A task reads, forwards or repeats it.
+    InTask(oneshot::Receiver<Result<bool, NodeError>>),
+}
+
+impl RowWrite {
+    /// What it counts towards the bytes that an import has under way.
+    pub(in crate::node) fn weight(&self, action: &Action) -> usize {
+        let value = if let Action::Put { body, .. } = action { body.0.len() } else { 0 };
+        value + if matches!(self, Self::InTask(_)) { IMPORT_TASK_WEIGHT } else { IMPORT_ROW_WEIGHT }
+    }
+
+    /// Waits for its batch, and starts another try where that failed. Blocks.
+    pub(in crate::node) fn after_first_try(self, node: &Node) -> Result<Self, NodeError> {
+        let Self::Batched { pending, wanted } = self else { return Ok(self) };
+        match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
+            Err(error) if may_retry(&error, &wanted) => Ok(node.write_row_in_task(wanted, None)),
+            written => written.map(|_done| Self::Stored(true)),
+        }
+    }
+
+    /// Returns when it is on enough disks, with whether something was written. Blocks.
+    pub(in crate::node) fn durable_blocking(self, node: &Node) -> Result<bool, NodeError> {
+        match self {
+            Self::Stored(stored) => Ok(stored),
+            Self::Alone { stored, pending, epoch, wanted } => {
+                pending.durable_blocking()?;
+                // Nodes that became owners before it was durable need it too.
+                if node.view().slot(wanted.place.partition()).epoch != epoch {
+                    node.write_row_in_task(wanted, None).durable_blocking(node)?;
+                }
+                Ok(stored)
+            }
+            Self::Batched { .. } => self.after_first_try(node)?.durable_blocking(node),
+            Self::InTask(told) => told.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
+        }
+    }
+}
+
+impl Node {
+    /// Waits a while for the index to take a step.
+    pub(in crate::node) fn wait_for_index(&self, a_while: Duration) {
+        let progress = self.0.store.progress();
+        // Late or failed: the caller looks again, with a deadline of its own.
+        let _late = progress.wait_for(progress.applied() + 1, time::mono() + a_while);
+    }
+
+    /// Stores one row of an import: what is there now is replaced, or left where it is the same already.
+    pub(in crate::node) fn put_row(
+        &self,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+        existing: ExistingRow,
+    ) -> Result<RowWrite, NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        let action = match action {
+            Action::Put { content_type, body, ttl_ms } => {
+                Action::Put { content_type, body, ttl_ms: ttl_ms.or(bucket.definition.ttl_ms) }
+            }
+            Action::Delete => Action::Delete,
+        };
+        let update = Update {
+            kind: bucket.definition.kind,
+            action,
+            basis: match existing {
+                ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
+                ExistingRow::Beside => Basis::Read(Some(Context::default())),
+            },
+            condition: Condition::None,
+            op: self.0.ops.next(),
+            keyed: false,
+            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
+        };
+        let view = self.view();
+        let slot = view.slot(place.partition());
+        if !self.is_alone(slot) {
+            return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
+        }
+        let now_ms = time::wall_ms();
+        let room = self.room_for(&update.action);
+        let (pending, answer) = self.0.store.update(&place, |old, next| {
+            if old.is_some_and(|old| is_there(old, &update.action, existing, now_ms)) {
+                return Decision::Confirm(Ok(false));
+            }
+            match (apply::apply(old, &update, self.next_mint(next)), room) {
+                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
+                (Outcome::Applied { object, .. }, Ok(())) => Decision::Store(Arc::new(object), Ok(true)),
+                (Outcome::Duplicate { .. }, _) => Decision::Confirm(Ok(false)),
+                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
+            }
+        })?;
+        let stored = answer?;
+        let (epoch, wanted) = (slot.epoch, WriteRequest::new(place, update, None));
+        Ok(pending.map_or(RowWrite::Stored(stored), |pending| RowWrite::Alone { stored, pending, epoch, wanted }))
+    }
+
+    /// The same over several owners.
+    fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
+        // A row that replaces and differs here is written whatever others hold; they need not be asked.
+        let is_there = |here: Arc<Object>| is_there(&here, &wanted.update.action, existing, time::wall_ms());
+        let differs = existing == ExistingRow::Replace
+            && self.owns(&wanted.place)
+            && self.0.store.newest(&wanted.place).is_ok_and(|here| !here.is_some_and(is_there));
+        // In a bucket of siblings a write first reads what it replaces.
+        if differs
+            && wanted.update.kind == Kind::Lww
+            && self.is_serving()
+            && let Ok(pending) = self.start_write(wanted.clone())
+        {
+            return RowWrite::Batched { pending, wanted };
+        }
+        self.write_row_in_task(wanted, (!differs).then_some(existing))
+    }
+
+    /// With `unless`, it first asks the owners whether the row is there.
+    fn write_row_in_task(&self, wanted: WriteRequest, unless: Option<ExistingRow>) -> RowWrite {
+        let (node, (tell, told)) = (self.clone(), oneshot::channel());
+        worker::spawn("row of an import", async move {
+            let _nobody_waits = tell.send(node.write_row(&wanted, unless).await);
+        });
+        RowWrite::InTask(told)
+    }
+
+    async fn write_row(&self, wanted: &WriteRequest, unless: Option<ExistingRow>) -> Result<bool, NodeError> {
+        if let Some(existing) = unless {
+            let there = self.read_object(&wanted.place, Level::default(), wanted.deadline_ms).await?;
+            if there.is_some_and(|there| is_there(&there, &wanted.update.action, existing, time::wall_ms())) {
+                return Ok(false);
+            }
+        }
+        loop {
+            match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), wanted.update.clone(), None)).await {
+                Err(error) if may_retry(&error, wanted) => tokio::time::sleep(ROW_PAUSE).await,
+                written => return written.map(|_done| true),
+            }
+        }
+    }
+}
+
+/// Owners that are slow for a moment must not end an import. Until its deadline they remember the operation, and apply it once.
+fn may_retry(error: &NodeError, wanted: &WriteRequest) -> bool {
+    let passes = matches!(
+        error,
+        NodeError::OutcomeUnknown { .. } | NodeError::TooFewOwners { .. } | NodeError::Unknown | NodeError::Busy
+    );
+    passes && now_ms() < wanted.deadline_ms
+}
+
+/// What an import does with a key that has a value already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExistingRow {
+    /// Replaces it, unless it is the same.
+    Replace,
+    /// Leaves it: the import goes on after an interruption, and what others changed meanwhile stays.
+    Keep,
+    /// Leaves it and puts the new one beside it, unless it is there: these were concurrent values elsewhere.
+    Beside,
+}
+
+fn is_there(old: &Object, action: &Action, existing: ExistingRow, now_ms: u64) -> bool {
+    let is_same = |sibling: &Sibling| match (&sibling.content, action) {
+        (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
+            old_type == content_type && old_body == body
+        }
+        (Content::Tombstone, _) | (_, Action::Delete) => false,
+    };
+    let mut live = old.live(now_ms);
+    match existing {
+        ExistingRow::Keep => live.next().is_some(),
+        ExistingRow::Replace => live.next().is_some_and(is_same) && live.next().is_none(),
+        ExistingRow::Beside => live.any(is_same),
+    }
+}

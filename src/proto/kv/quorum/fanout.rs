@@ -1,0 +1,71 @@
+//! Decides how many owners a read asks at first. A read that asks all of them repairs those that are behind, and shows which
+//! answer fastest. A busy node does that for a sample of its reads. The others ask only the R fastest owners.
+
+use crate::base::id::NodeId;
+use crate::base::limits::PEERS_MAX;
+
+/// One read in so many milliseconds asks all owners: 500 a second.
+const SAMPLE_MS: u64 = 2;
+/// So many reads in a row may do so after a pause.
+const BURST: u64 = 100;
+
+/// Whom a read asks at first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fanout {
+    All,
+    /// The first R owners. The others follow if one of them refuses, differs or is late.
+    Quorum,
+}
+
+/// Chooses the fan-out for the reads of one node.
+#[derive(Debug, Default)]
+pub struct Sampler {
+    due_ms: u64,
+    /// Peers that answered a sampled read in time, the latest first.
+    fastest: Vec<NodeId>,
+}
+
+impl Sampler {
+    /// The fan-out of the next read. For [`Fanout::Quorum`] it moves the fastest owners to the front, behind this node.
+    pub fn choose(&mut self, me: NodeId, owners: &mut [NodeId], now_ms: u64) -> Fanout {
+        if self.due_ms < now_ms {
+            self.due_ms = self.due_ms.max(now_ms.saturating_sub(BURST * SAMPLE_MS)) + SAMPLE_MS;
+            return Fanout::All;
+        }
+        let rank = |owner: &NodeId| self.fastest.iter().position(|peer| peer == owner).unwrap_or(usize::MAX);
+        owners.sort_unstable_by_key(|owner| (*owner != me, rank(owner)));
+        Fanout::Quorum
+    }
+
+    /// A peer answered a sampled read before its client had the result.
+    pub fn was_fast(&mut self, peer: NodeId) {
+        self.fastest.retain(|other| *other != peer);
+        self.fastest.insert(0, peer);
+        self.fastest.truncate(PEERS_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sampled(sampler: &mut Sampler, times: impl Iterator<Item = u64>) -> usize {
+        times.filter(|now_ms| sampler.choose(NodeId(1), &mut [], 1_000 + now_ms) == Fanout::All).count()
+    }
+
+    #[test]
+    fn a_quiet_node_asks_all_owners_and_a_busy_one_samples() {
+        assert_eq!(sampled(&mut Sampler::default(), (0..400).map(|read| read * 5 / 2)), 400);
+        assert_eq!(sampled(&mut Sampler::default(), (0..20_000).map(|read| read / 20)), 600);
+    }
+
+    #[test]
+    fn a_peer_that_stops_answering_is_asked_last() {
+        let (mut sampler, mut owners) = (Sampler::default(), [2, 3, 1].map(NodeId));
+        sampled(&mut sampler, std::iter::repeat_n(0, 100));
+        sampler.was_fast(NodeId(2));
+        sampler.was_fast(NodeId(3));
+        assert_eq!(sampler.choose(NodeId(1), &mut owners, 1_000), Fanout::Quorum);
+        assert_eq!(owners, [1, 3, 2].map(NodeId));
+    }
+}
