@@ -26,8 +26,8 @@ pub async fn readyz(State(node): State<Node>) -> Response {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", detail).into_response()
     } else if !node.is_serving() || !node.has_met() {
         let detail = match node.loss() {
-            Some(LossView { why: Some(why), merged, slots }) => format!(
-                "this node gets back what it lost ({why}): {merged} of {slots} partitions are merged; use another"
+            Some(LossView { why: Some(why), merged, partitions }) => format!(
+                "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"
             ),
             Some(LossView { why: None, .. }) => {
                 "this node asks the others whether it has lost anything; use another".to_owned()

@@ -91,7 +91,7 @@ impl OpenConnection {
         state.next += 1;
         state.exchanges.push((number, Reader::default()));
         drop(state);
-        Exchange { guest: Arc::clone(self), number }
+        Exchange { connection: Arc::clone(self), number }
     }
 
     /// Since when there is no request, if there is none.
@@ -172,7 +172,7 @@ impl OpenConnection {
 
 /// A request and its answer, until the last of it is handed on.
 pub struct Exchange {
-    guest: Arc<OpenConnection>,
+    connection: Arc<OpenConnection>,
     number: u64,
 }
 
@@ -180,7 +180,7 @@ impl Exchange {
     /// So many bytes are ready for the reader.
     pub fn hand_out(&self, bytes: u64) {
         let now = time::mono();
-        if let Some(reader) = self.guest.state().reader(self.number) {
+        if let Some(reader) = self.connection.state().reader(self.number) {
             reader.owes_since = Some(now);
             reader.handed += bytes;
         }
@@ -188,7 +188,7 @@ impl Exchange {
 
     /// The reader took them and waits for more.
     pub fn taken(&self) {
-        if let Some(reader) = self.guest.state().reader(self.number)
+        if let Some(reader) = self.connection.state().reader(self.number)
             && let Some(since) = reader.owes_since.take()
         {
             reader.waited += time::mono().saturating_duration_since(since);
@@ -200,11 +200,11 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         let now = time::mono();
-        let mut state = self.guest.state();
+        let mut state = self.connection.state();
         state.exchanges.retain(|(number, _)| *number != self.number);
         state.rests_since = now;
         // Its last bytes may still be on their way to the stream.
-        state.ended_at = Some(self.guest.flushes.load(Ordering::Relaxed));
+        state.ended_at = Some(self.connection.flushes.load(Ordering::Relaxed));
     }
 }
 
@@ -220,42 +220,42 @@ mod tests {
     #[test]
     fn rest_has_an_end_and_work_has_none() {
         let now = time::mono();
-        let guest = Arc::new(OpenConnection::new(now));
-        assert_eq!(guest.overstays_at(), Some((now + KEEP_ALIVE_TIMEOUT, Overstayed::Resting)));
-        let first = guest.begin();
-        let second = guest.begin();
-        assert_eq!((guest.overstays_at(), guest.idle_since()), (None, None));
+        let connection = Arc::new(OpenConnection::new(now));
+        assert_eq!(connection.overstays_at(), Some((now + KEEP_ALIVE_TIMEOUT, Overstayed::Resting)));
+        let first = connection.begin();
+        let second = connection.begin();
+        assert_eq!((connection.overstays_at(), connection.idle_since()), (None, None));
         drop(first);
-        assert_eq!(guest.idle_since(), None);
+        assert_eq!(connection.idle_since(), None);
         drop(second);
-        assert!(guest.idle_since().is_some_and(|since| since >= now));
+        assert!(connection.idle_since().is_some_and(|since| since >= now));
     }
 
     #[test]
     fn an_answer_is_out_when_everything_was_flushed_after_its_end() {
-        let guest = Arc::new(OpenConnection::new(time::mono()));
-        assert!(guest.is_answered(), "nothing was asked");
-        let exchange = guest.begin();
-        guest.flushed();
-        assert!(!guest.is_answered());
+        let connection = Arc::new(OpenConnection::new(time::mono()));
+        assert!(connection.is_answered(), "nothing was asked");
+        let exchange = connection.begin();
+        connection.flushed();
+        assert!(!connection.is_answered());
         drop(exchange);
-        assert!(!guest.is_answered(), "its last bytes wait");
-        guest.flushed();
-        assert!(guest.is_answered());
+        assert!(!connection.is_answered(), "its last bytes wait");
+        connection.flushed();
+        assert!(connection.is_answered());
     }
 
     #[test]
     fn a_reader_that_takes_nothing_overstays_and_one_that_takes_little_too() {
-        let guest = Arc::new(OpenConnection::new(time::mono()));
-        let exchange = guest.begin();
+        let connection = Arc::new(OpenConnection::new(time::mono()));
+        let exchange = connection.begin();
         exchange.hand_out(1);
-        let (at, how) = guest.overstays_at().unwrap();
+        let (at, how) = connection.overstays_at().unwrap();
         assert_eq!(how, Overstayed::Cut);
         assert!(at <= time::mono() + ANSWER_STALL_TIMEOUT);
-        assert_eq!(guest.stalls_since(time::mono()), None, "not yet");
-        assert!(guest.stalls_since(time::mono() + Duration::from_secs(2)).is_some());
+        assert_eq!(connection.stalls_since(time::mono()), None, "not yet");
+        assert!(connection.stalls_since(time::mono() + Duration::from_secs(2)).is_some());
         exchange.taken();
-        assert_eq!(guest.overstays_at(), None);
+        assert_eq!(connection.overstays_at(), None);
 
         // One byte every 20 seconds: never a stall that is too long, and far too slow.
         let mut reader = super::Reader::default();

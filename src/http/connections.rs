@@ -73,16 +73,16 @@ pub struct ConnectionSlot {
     connections: ConnectionTable,
     origin: Origin,
     number: u64,
-    pub guest: Arc<OpenConnection>,
+    pub connection: Arc<OpenConnection>,
     _place: OwnedSemaphorePermit,
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = self.connections.open();
-        if let Some(guests) = open.by_origin.get_mut(&self.origin) {
-            guests.remove(&self.number);
-            if guests.is_empty() {
+        if let Some(of_origin) = open.by_origin.get_mut(&self.origin) {
+            of_origin.remove(&self.number);
+            if of_origin.is_empty() {
                 open.by_origin.remove(&self.origin);
             }
         }
@@ -112,23 +112,24 @@ impl ConnectionTable {
         let origin = Origin::of(address);
         self.make_room_at(origin)?;
         let place = self.place().await?;
-        let guest = Arc::new(OpenConnection::new(time::mono()));
+        let connection = Arc::new(OpenConnection::new(time::mono()));
         let mut open = self.open();
         let number = open.next;
         open.next += 1;
-        open.by_origin.entry(origin).or_default().insert(number, Arc::clone(&guest));
+        open.by_origin.entry(origin).or_default().insert(number, Arc::clone(&connection));
         drop(open);
-        Some(ConnectionSlot { connections: self.clone(), origin, number, guest, _place: place })
+        Some(ConnectionSlot { connections: self.clone(), origin, number, connection, _place: place })
     }
 
     fn make_room_at(&self, origin: Origin) -> Option<()> {
         let mut open = self.open();
-        let Some(guests) = open.by_origin.get_mut(&origin) else { return Some(()) };
-        if guests.len() < origin.max() {
+        let Some(of_origin) = open.by_origin.get_mut(&origin) else { return Some(()) };
+        if of_origin.len() < origin.max() {
             return Some(());
         }
-        let idlest = guests.iter().filter_map(|(number, guest)| Some((guest.idle_since()?, *number))).min();
-        guests.remove(&idlest?.1)?.send_away();
+        let idlest =
+            of_origin.iter().filter_map(|(number, connection)| Some((connection.idle_since()?, *number))).min();
+        of_origin.remove(&idlest?.1)?.send_away();
         Some(())
     }
 
@@ -149,13 +150,14 @@ impl ConnectionTable {
     fn make_room(&self) {
         let now = time::mono();
         let mut open = self.open();
-        let all = open.by_origin.iter().flat_map(|(origin, guests)| guests.iter().map(|one| (*origin, one)));
-        let mut idle: Vec<_> =
-            all.filter_map(|(origin, (number, guest))| Some((guest.rests_since(now)?, origin, *number))).collect();
+        let all = open.by_origin.iter().flat_map(|(origin, of_origin)| of_origin.iter().map(|one| (*origin, one)));
+        let mut idle: Vec<_> = all
+            .filter_map(|(origin, (number, connection))| Some((connection.rests_since(now)?, origin, *number)))
+            .collect();
         idle.sort_unstable();
         for (_, origin, number) in idle.into_iter().take(LEAVE_AT_ONCE.min(self.0.max / 10 + 1)) {
-            if let Some(guest) = open.by_origin.get_mut(&origin).and_then(|guests| guests.remove(&number)) {
-                guest.send_away();
+            if let Some(connection) = open.by_origin.get_mut(&origin).and_then(|of_origin| of_origin.remove(&number)) {
+                connection.send_away();
             }
         }
     }
@@ -182,10 +184,10 @@ impl ConnectionTable {
     fn cut_the_slowest(&self) {
         let now = time::mono();
         let open = self.open();
-        let guests = open.by_origin.values().flat_map(BTreeMap::values);
-        let mut slow: Vec<_> = guests.filter_map(|guest| Some((guest.stalls_since(now)?, guest))).collect();
+        let all = open.by_origin.values().flat_map(BTreeMap::values);
+        let mut slow: Vec<_> = all.filter_map(|connection| Some((connection.stalls_since(now)?, connection))).collect();
         slow.sort_unstable_by_key(|(since, _)| *since);
-        slow.into_iter().take(CUT_AT_ONCE).for_each(|(_, guest)| guest.send_away());
+        slow.into_iter().take(CUT_AT_ONCE).for_each(|(_, connection)| connection.send_away());
     }
 
     /// Returns when nobody is here any more and nobody can come.
@@ -227,11 +229,11 @@ mod tests {
             slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
         }
         // The first is busy, so it is the second that goes.
-        let _busy = slots[0].guest.begin();
+        let _busy = slots[0].connection.begin();
         let _newcomer = connections.admit(address("192.0.2.1")).await.unwrap();
-        let gone = |at: usize| slots[at].guest.is_sent_away();
+        let gone = |at: usize| slots[at].connection.is_sent_away();
         assert_eq!((gone(0), gone(1), gone(2)), (false, true, false));
-        assert!(!other.guest.is_sent_away());
+        assert!(!other.connection.is_sent_away());
     }
 
     #[tokio::test]
@@ -240,7 +242,7 @@ mod tests {
         let mut slots = Vec::new();
         for _ in 0..CONNECTIONS_PER_ADDRESS_MAX {
             let slot = connections.admit(address("2001:db8::1")).await.unwrap();
-            slots.push((slot.guest.begin(), slot));
+            slots.push((slot.connection.begin(), slot));
         }
         assert!(connections.admit(address("2001:db8::2")).await.is_none(), "of the same network");
         assert!(connections.admit(address("192.0.2.1")).await.is_some());
@@ -253,15 +255,15 @@ mod tests {
         for _ in 0..20 {
             slots.push(connections.admit(address("127.0.0.1")).await.unwrap());
         }
-        let busy = slots[0].guest.begin();
+        let busy = slots[0].connection.begin();
         let idlest = slots.remove(1);
         let leaving = async {
-            idlest.guest.overstayed().await;
+            idlest.connection.overstayed().await;
             drop(idlest);
         };
         let (_left, newcomer) = tokio::join!(leaving, connections.admit(address("127.0.0.1")));
         assert!(newcomer.is_some());
-        assert!(!slots[0].guest.is_sent_away());
+        assert!(!slots[0].connection.is_sent_away());
         drop((busy, newcomer, slots));
         connections.emptied().await;
     }
@@ -271,15 +273,15 @@ mod tests {
         let connections = ConnectionTable::new(20);
         let slot = connections.admit(address("127.0.0.1")).await.unwrap();
         let quick = connections.admit(address("127.0.0.1")).await.unwrap();
-        let slow = slot.guest.begin();
-        let _asked = quick.guest.begin();
+        let slow = slot.connection.begin();
+        let _asked = quick.connection.begin();
         let all = connections.room_for(ANSWER_BYTES_IN_FLIGHT_MAX).await.unwrap();
         slow.hand_out(1);
         let cut = async {
-            slot.guest.overstayed().await;
+            slot.connection.overstayed().await;
             drop(all);
         };
         let ((), room) = tokio::join!(cut, connections.room_for(20_000));
-        assert!(room.is_some() && !quick.guest.is_sent_away());
+        assert!(room.is_some() && !quick.connection.is_sent_away());
     }
 }

@@ -44,7 +44,7 @@ pub struct Lingering<S> {
     speaks: Protocol,
     framing: Framing,
     frames: Frames,
-    guest: Arc<OpenConnection>,
+    connection: Arc<OpenConnection>,
     /// When the head of a request must be there. hyper has one limit for a head and for the rest before it, and none
     /// until it knows which HTTP a connection speaks.
     head_until: Option<Pin<Box<Sleep>>>,
@@ -59,7 +59,7 @@ pub struct Lingering<S> {
 
 impl<S> Lingering<S> {
     /// Around this stream.
-    pub fn new(stream: S, guest: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
+    pub fn new(stream: S, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) -> Self {
         let head_until = Some(head_timer());
         Self {
             stream,
@@ -67,7 +67,7 @@ impl<S> Lingering<S> {
             speaks: Protocol::Preface(0),
             framing: Framing::default(),
             frames: Frames::default(),
-            guest,
+            connection,
             head_until,
             stop,
             refusal: Bytes::new(),
@@ -105,7 +105,7 @@ impl<S> Lingering<S> {
             Protocol::Http1 => self.framing.inspect(new),
             Protocol::Http2 => self.frames.inspect(new.get_mut(begin..).unwrap_or_default()),
         }
-        let head_follows = self.speaks == Protocol::Http1 && self.guest.idle_since().is_some();
+        let head_follows = self.speaks == Protocol::Http1 && self.connection.idle_since().is_some();
         match self.speaks {
             Protocol::Preface(_) => {}
             Protocol::Http1 if head_follows && !new.is_empty() => {
@@ -118,7 +118,7 @@ impl<S> Lingering<S> {
     /// The other side sends no more: whether it may still wait for its answer, as `nc -N` does. One that is gone looks the
     /// same, so the time for that is short; hyper would give up at once.
     fn awaits_answer(&mut self, context: &mut Context<'_>) -> bool {
-        if self.speaks != Protocol::Http1 || self.guest.idle_since().is_some() {
+        if self.speaks != Protocol::Http1 || self.connection.idle_since().is_some() {
             return false;
         }
         let until = self.ended_until.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
@@ -128,7 +128,7 @@ impl<S> Lingering<S> {
     /// Nothing came: whether that is too late.
     fn is_late(&mut self, context: &mut Context<'_>) -> bool {
         let Some(until) = &mut self.head_until else { return false };
-        if self.guest.idle_since().is_none() {
+        if self.connection.idle_since().is_none() {
             // The head became a request.
             self.head_until = None;
             return false;
@@ -167,7 +167,7 @@ impl<S: AsyncWrite + Unpin> Lingering<S> {
     /// Takes an answer over that hyper gives by itself, to say it better; hyper says nothing behind it.
     fn takes_over(&mut self, answer: &[u8]) -> bool {
         // Not the bytes of a value that look like one.
-        if !malformed::may_be_refusal(answer) || self.speaks != Protocol::Http1 || !self.guest.is_answered() {
+        if !malformed::may_be_refusal(answer) || self.speaks != Protocol::Http1 || !self.connection.is_answered() {
             return false;
         }
         let explained = malformed::explain(answer, self.framing.is_over());
@@ -215,7 +215,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
         ready!(self.poll_refusal(context))?;
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
         if flushed.is_ready() {
-            self.guest.flushed();
+            self.connection.flushed();
         }
         flushed
     }
@@ -258,15 +258,15 @@ mod tests {
     struct Line {
         client: DuplexStream,
         server: Lingering<DuplexStream>,
-        guest: Arc<OpenConnection>,
+        connection: Arc<OpenConnection>,
         _stop: watch::Sender<bool>,
     }
 
     fn line() -> Line {
         let (client, server) = tokio::io::duplex(64);
         let (stop, stopped) = watch::channel(false);
-        let guest = Arc::new(OpenConnection::new(time::mono()));
-        Line { client, server: Lingering::new(server, Arc::clone(&guest), stopped), guest, _stop: stop }
+        let connection = Arc::new(OpenConnection::new(time::mono()));
+        Line { client, server: Lingering::new(server, Arc::clone(&connection), stopped), connection, _stop: stop }
     }
 
     /// Reads until there is an error.
@@ -313,7 +313,7 @@ mod tests {
             line.client.write_all(begun).await.unwrap();
             let mut read = vec![0; begun.len()];
             line.server.read_exact(&mut read).await.unwrap();
-            let _request = line.guest.begin();
+            let _request = line.connection.begin();
             let late = tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
             assert!(late.is_err(), "nothing more came, and nothing is wrong");
         }
@@ -327,7 +327,7 @@ mod tests {
             line.client.shutdown().await.unwrap();
             let mut read = vec![0; 12];
             line.server.read_exact(&mut read).await.unwrap();
-            let request = line.guest.begin();
+            let request = line.connection.begin();
             let began = tokio::time::Instant::now();
             let end = tokio::time::timeout(super::LINGER_TIMEOUT / 2, line.server.read(&mut read)).await;
             assert!(end.is_err(), "the answer is still to come");
@@ -345,8 +345,8 @@ mod tests {
         line.client.write_all(b"a whole head").await.unwrap();
         let mut read = vec![0; 12];
         line.server.read_exact(&mut read).await.unwrap();
-        drop(line.guest.begin());
-        let request = line.guest.begin();
+        drop(line.connection.begin());
+        let request = line.connection.begin();
         let rest = tokio::time::timeout(3 * super::HEAD_READ_TIMEOUT, line.server.read(&mut read)).await;
         assert!(rest.is_err());
         drop(request);

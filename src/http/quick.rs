@@ -47,7 +47,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut came, mut answer, stopped) = (BytesMut::new(), BytesMut::new(), stop.clone());
-    let mut overstayed = pin!(conversation.guest.overstayed());
+    let mut overstayed = pin!(conversation.connection.overstayed());
     let mut stopping = pin!(asked_to_stop(&mut stop));
     let mut is_first = true;
     loop {
@@ -89,7 +89,7 @@ where
             is_last = answering => is_last,
             how = &mut overstayed => return how.into(),
         };
-        conversation.guest.flushed();
+        conversation.connection.flushed();
         if is_last.unwrap_or(true) {
             return Ended::Over;
         }

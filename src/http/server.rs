@@ -290,8 +290,8 @@ impl Server {
     /// The handshake is the connection's own affair: a slow one keeps a seat, and nobody waiting.
     async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, slot: ConnectionSlot) {
         let stream = tokio::select! {
-            stream = tls.handshake(stream, Arc::clone(&slot.guest), self.stop.clone()) => stream,
-            _how = slot.guest.overstayed() => return,
+            stream = tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone()) => stream,
+            _how = slot.connection.overstayed() => return,
         };
         match stream {
             Ok(stream) => Box::pin(self.converse(stream, Peer::Tls(address), slot)).await,
@@ -305,20 +305,20 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let Self { faces, connections, mut stop, .. } = self;
-        let guest = Arc::clone(&slot.guest);
-        let conversation = Conversation { faces, connections, guest, peer, standstills: pulse::standstills() };
+        let connection = Arc::clone(&slot.connection);
+        let conversation = Conversation { faces, connections, connection, peer, standstills: pulse::standstills() };
         let mut stream = stream;
         let before = match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => before,
             quick::Ended::Over => {
-                let _gone = Lingering::new(stream, Arc::clone(&slot.guest), stop).shutdown().await;
+                let _gone = Lingering::new(stream, Arc::clone(&slot.connection), stop).shutdown().await;
                 return;
             }
             quick::Ended::Cut => return,
         };
         let service = service_fn(move |request: Request<Incoming>| conversation.answer(request.map(Body::new)));
         let builder = builder();
-        let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&slot.guest), stop.clone()).behind(before));
+        let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&slot.connection), stop.clone()).behind(before));
         let mut connection = pin!(builder.serve_connection(stream, service));
         let ended = tokio::select! {
             ended = connection.as_mut() => ended,
@@ -326,7 +326,7 @@ impl Server {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
-            how = slot.guest.overstayed() => {
+            how = slot.connection.overstayed() => {
                 if how == Overstayed::Resting {
                     connection.as_mut().graceful_shutdown();
                     let _said_goodbye = tokio::time::timeout(LINGER_TIMEOUT, connection).await;
@@ -344,7 +344,7 @@ impl Server {
 pub(super) struct Conversation {
     faces: Arc<Faces>,
     connections: ConnectionTable,
-    pub(super) guest: Arc<OpenConnection>,
+    pub(super) connection: Arc<OpenConnection>,
     peer: Peer,
     /// As it was when the connection came.
     standstills: u64,
@@ -358,7 +358,7 @@ impl Conversation {
     ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
         // It may have waited since before the process stood still; the owner waits as long as it takes.
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
-        let (exchange, version, peer) = (self.guest.begin(), request.version(), self.peer);
+        let (exchange, version, peer) = (self.connection.begin(), request.version(), self.peer);
         request.extensions_mut().insert(peer);
         let (faces, connections) = (Arc::clone(&self.faces), self.connections.clone());
         async move {
@@ -413,7 +413,7 @@ fn builder() -> auto::Builder<TokioExecutor> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Ours are stricter (`linger`, `guest`); hyper's would count the rest between two requests as part of a head.
+        // Ours are stricter (`lingering_close`, `connection`); hyper's would count the rest between two requests as part of a head.
         .header_read_timeout(KEEP_ALIVE_TIMEOUT + HEAD_READ_TIMEOUT)
         // No `pipeline_flush`: with it hyper 1.12 never sends the 400 or 431 for a head that it cannot read.
         .max_buf_size(HEAD_BYTES_MAX);
@@ -476,7 +476,7 @@ mod tests {
         let conversation = Conversation {
             faces: Arc::new(Router::new().fallback(std::future::pending::<()>).into()),
             connections: ConnectionTable::new(1),
-            guest: Arc::new(OpenConnection::new(time::mono())),
+            connection: Arc::new(OpenConnection::new(time::mono())),
             peer: Peer::Local,
             standstills: 0,
         };

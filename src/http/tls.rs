@@ -56,12 +56,12 @@ impl Tls {
     pub(super) async fn handshake(
         &self,
         stream: TcpStream,
-        guest: Arc<OpenConnection>,
+        connection: Arc<OpenConnection>,
         mut stop: watch::Receiver<bool>,
     ) -> Result<TlsStream<TcpStream>, Option<String>> {
         let stopped = stop.clone();
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.shake(stream, guest, stopped)) => done.unwrap_or(Err(None)),
+            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.shake(stream, connection, stopped)) => done.unwrap_or(Err(None)),
             _ = stop.wait_for(|stop| *stop) => Err(None),
         }
     }
@@ -69,7 +69,7 @@ impl Tls {
     async fn shake(
         &self,
         stream: TcpStream,
-        guest: Arc<OpenConnection>,
+        connection: Arc<OpenConnection>,
         stop: watch::Receiver<bool>,
     ) -> Result<TlsStream<TcpStream>, Option<String>> {
         let mut first = [0];
@@ -77,7 +77,7 @@ impl Tls {
             return Err(None);
         }
         if first != [HANDSHAKE_RECORD] {
-            refuse_plain(stream, guest, stop).await;
+            refuse_plain(stream, connection, stop).await;
             return Err(Some("it does not speak TLS: http:// was asked where https:// is served".to_owned()));
         }
         let config = Arc::clone(&self.0.read());
@@ -105,12 +105,12 @@ fn configure(certificate: Arc<CertifiedKey>) -> Result<Arc<ServerConfig>, rustls
 }
 
 /// A short answer to who speaks plain HTTP to this port, and the end of the connection.
-async fn refuse_plain(stream: TcpStream, guest: Arc<OpenConnection>, stop: watch::Receiver<bool>) {
+async fn refuse_plain(stream: TcpStream, connection: Arc<OpenConnection>, stop: watch::Receiver<bool>) {
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{PLAIN_HTTP}",
         PLAIN_HTTP.len()
     );
-    let mut stream = Lingering::new(stream, guest, stop);
+    let mut stream = Lingering::new(stream, connection, stop);
     // Who has gone does not hear it.
     let _gone = stream.write_all(answer.as_bytes()).await;
     let _gone = stream.shutdown().await;

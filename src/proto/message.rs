@@ -164,7 +164,7 @@ pub enum Request {
     },
     /// Do this in my place; the result comes as a [`Notice`].
     Forward(Box<Forwarded>),
-    /// A page of a slot's objects behind this place.
+    /// A page of a partition's objects behind this place.
     PageOfObjects {
         partition: PartitionId,
         /// Where the last page ended.
@@ -184,14 +184,14 @@ pub enum Request {
     Where {
         place: WireKey,
     },
-    /// Rows of many slots, in key order. The question's epoch is the version of the sender's whole layout: whatever slot
+    /// Rows of many partitions, in key order. The question's epoch is the version of the sender's whole layout: whatever partition
     /// changed since has a later one.
     Rows(Box<rows::RowsRequest>),
-    /// What do you hold of these slots, each in the epoch that I know, of what I own too?
+    /// What do you hold of these partitions, each in the epoch that I know, of what I own too?
     Roots {
-        slots: Vec<(PartitionId, u64)>,
+        partitions: Vec<(PartitionId, u64)>,
     },
-    /// The leaves of a slot's tree, of what I own too.
+    /// The leaves of a partition's tree, of what I own too.
     Leaves {
         partition: PartitionId,
     },
@@ -233,7 +233,7 @@ pub enum Request {
 /// A question.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFrame {
-    /// The slot's epoch in the sender's view.
+    /// The partition's epoch in the sender's view.
     pub epoch: u64,
     /// How far the sender's view has come.
     pub view: u64,
@@ -241,7 +241,7 @@ pub struct RequestFrame {
     pub steady_ms: u64,
     /// How long an answer is waited for.
     pub left_ms: u64,
-    /// Of the sender's slot when it read the object that it sends; of one that asks for objects, its floor now. See
+    /// Of the sender's partition when it read the object that it sends; of one that asks for objects, its floor now. See
     /// [`purge`](crate::proto::cluster::purge).
     pub floor: u64,
     /// When it was asked, as a hybrid stamp: what the asked node logs afterwards is later.
@@ -307,10 +307,10 @@ pub enum Response {
         /// In the order asked for.
         rows: Vec<rows::Row>,
         more: bool,
-        /// Slots of which this node can tell nothing; where there are any, the rows do not count.
+        /// Partitions of which this node can tell nothing; where there are any, the rows do not count.
         without: rows::Partitions,
     },
-    /// What is held of slots, in the order asked for; none where it cannot be said now.
+    /// What is held of partitions, in the order asked for; none where it cannot be said now.
     Roots(Vec<Option<Root>>),
     /// The leaves of a tree, in order.
     Leaves(Vec<u64>),
@@ -334,7 +334,7 @@ pub struct ResponseFrame {
     pub steady_ms: u64,
     /// How far its journals are durable; none where it is in doubt about them.
     pub standing: Option<DurablePositions>,
-    /// Its floor of the slot that was asked about, before it read what it tells.
+    /// Its floor of the partition that was asked about, before it read what it tells.
     pub floor: u64,
     /// The highest stamp of what was purged there, as far as it knows.
     pub purged: Option<Stamp>,
@@ -458,7 +458,7 @@ fn read<T: DeserializeOwned>(context: &[u8], bytes: &[u8]) -> Result<T, DecodeEr
 }
 
 impl RequestFrame {
-    /// The slot that it is about; `None` where a place is not one, and where it is about many.
+    /// The partition that it is about; `None` where a place is not one, and where it is about many.
     #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {

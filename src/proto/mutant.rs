@@ -16,9 +16,9 @@ pub enum Mutant {
     ReadOnlyTheNewLayout,
     /// A replica takes requests of an older epoch.
     AcceptAStaleEpoch,
-    /// A replica counts what became durable after it gave the slot to its new owners.
+    /// A replica counts what became durable after it gave the partition to its new owners.
     CountWhatCameTooLate,
-    /// A slot counts as merged while what it rests on is on its way to the disk.
+    /// A partition counts as merged while what it rests on is on its way to the disk.
     SyncedBeforeItIsDurable,
     /// An old owner forgets a partition before the new ones are durable.
     ForgetBeforeTheReceiverIsDurable,

@@ -33,11 +33,11 @@ const CONTEXT: &[u8] = b"marks";
 pub struct Marks {
     /// The layout version below which this node refuses requests.
     pub adopted: u64,
-    /// Slots that it has merged, with the list that it did so for: the version in which that came.
+    /// Partitions that it has merged, with the list that it did so for: the version in which that came.
     pub synced: BTreeMap<PartitionId, u64>,
     /// Of its last start, higher than of all before: the wall clock's milliseconds, or one more than before.
     pub starts: u64,
-    /// Owners that may have missed something in a slot, while this node wrote it.
+    /// Owners that may have missed something in a partition, while this node wrote it.
     pub missed: BTreeMap<NodeId, BTreeSet<PartitionId>>,
     /// Floors of partitions (`proto::cluster::purge`) that this node has agreed to.
     pub floors: BTreeMap<PartitionId, u64>,

@@ -1,4 +1,4 @@
-//! Slots on their way between real nodes: what grows, what crosses the line for it, and what becomes of it when a process
+//! Partitions on their way between real nodes: what grows, what crosses the line for it, and what becomes of it when a process
 //! is killed in the middle.
 
 use std::path::Path;
@@ -115,7 +115,10 @@ async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_befor
     last.node.kill();
     for key in (0..KEYS).step_by(37) {
         let (phase, held) = holders(&nodes[0], key, &["n1", "n2", "n3"]).await;
-        assert!(held == 3 || held == 2 && phase == "settled", "k{key}: {held}, {phase}, {left} slots on their way");
+        assert!(
+            held == 3 || held == 2 && phase == "settled",
+            "k{key}: {held}, {phase}, {left} partitions on their way"
+        );
     }
     let last = Single::start_at(dir.path(), "n4", None, port).await;
     nodes[0].owners_are(4).await;
@@ -128,8 +131,8 @@ async fn a_receiver_that_is_killed_goes_on_where_it_was_and_nobody_forgets_befor
         }
     }
     let again = nodes[3].merged_bytes().await;
-    println!("killed after {brought} of {whole} bytes with {left} slots to go; then {again}");
-    // Three quarters of all, of which a few slots on their way crossed the line twice.
+    println!("killed after {brought} of {whole} bytes with {left} partitions to go; then {again}");
+    // Three quarters of all, of which a few partitions on their way crossed the line twice.
     let (both, least) = ((brought + again) as f64, whole as f64 * 0.75);
     assert!(both <= least * 1.15, "{both} of {least}");
 }
@@ -253,7 +256,7 @@ async fn what_one_node_wrote_alone_grows_into_a_cluster_and_shrinks_with_it_and_
     // The third got all of it, and nothing when the others came.
     let least = least as f64 * merged[2] as f64 / keys as f64;
     let payload = merged.iter().sum::<u64>() as f64 / least;
-    println!("grown to five: {merged:?} bytes of objects came for slots, {payload:.3} of the least");
+    println!("grown to five: {merged:?} bytes of objects came for partitions, {payload:.3} of the least");
     assert!(payload <= 1.05, "{payload}");
     for left in [4, 3] {
         let node = nodes.pop().unwrap();

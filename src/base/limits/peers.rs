@@ -18,13 +18,13 @@ pub const DIAGNOSIS_BUDGET: Duration = Duration::from_millis(1500);
 pub const HINTS_MAX: usize = 100_000;
 /// Hints delivered to one node at a time, beside the requests of devices.
 pub const HINTS_AT_ONCE: usize = 32;
-/// Bytes of objects in one page of a slot on its way: with everything around it, within a frame.
+/// Bytes of objects in one page of a partition on its way: with everything around it, within a frame.
 pub const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
 /// Objects in one such page, and digests in one of theirs: 40 bytes and a key each.
 pub const HANDOFF_PAGE_OBJECTS: usize = 500;
-/// Slots that a node merges at a time: it should not be all that it does.
+/// Partitions that a node merges at a time: it should not be all that it does.
 pub const HANDOFFS_AT_ONCE: usize = 4;
-/// How often a node looks after its slots, reports and hints when nothing else makes it.
+/// How often a node looks after its partitions, reports and hints when nothing else makes it.
 pub const RING_TICK: Duration = Duration::from_millis(200);
 /// How long a report is given before it is said again.
 pub const REPORT_AGAIN: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub const REPORT_AGAIN: Duration = Duration::from_secs(1);
 pub const HANDOFF_BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// How long what could not be given up is left alone: the disk is full or an object damaged, and stays so for a while.
 pub const FORGET_AGAIN: Duration = Duration::from_secs(5);
-/// Bytes of objects a second that come for one slot: a part of what a disk and a line can do, so that devices go first.
+/// Bytes of objects a second that come for one partition: a part of what a disk and a line can do, so that devices go first.
 pub const HANDOFF_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 
 /// Bytes of a frame between nodes before it is known who sends it: a request to join with a certificate's worth of text.

@@ -24,7 +24,7 @@ pub const ROOTS_EVERY: Duration = Duration::from_secs(5);
 /// Comparisons of partitions under way on a node. Most of them rest between two looks; more would only hold more names in
 /// memory.
 pub const COMPARISONS_AT_ONCE: usize = 64;
-/// Of these at work: reading, bringing and sending objects, each as fast as a slot may come (`HANDOFF_BYTES_PER_SECOND`).
+/// Of these at work: reading, bringing and sending objects, each as fast as a partition may come (`HANDOFF_BYTES_PER_SECOND`).
 pub const COMPARISONS_AT_WORK: usize = 4;
 /// Bytes on their way to the index above which repair waits: devices go first. A quarter of what makes them wait.
 pub const REPAIR_OVERLAY_BYTES: usize = crate::base::limits::OVERLAY_BYTES_MAX / 4;

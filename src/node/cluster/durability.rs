@@ -28,7 +28,7 @@ use crate::node::{Node, worker};
 use crate::proto::cluster::durability::{
     ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
 };
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::cluster::ring::sources::Sources;
 use crate::proto::control::members::Change;
 use crate::proto::control::{Command, State};
@@ -55,7 +55,7 @@ pub(in crate::node) struct DurabilityState {
     doubts: Mutex<Doubts>,
     whole: AtomicBool,
     woken: watch::Sender<()>,
-    /// How far a refill is, as the task saw it last: slots that are merged, of how many.
+    /// How far a refill is, as the task saw it last: partitions that are merged, of how many.
     refilled: Mutex<(usize, usize)>,
 }
 
@@ -71,9 +71,9 @@ struct Doubts {
 pub struct LossView {
     /// What happened; none while it still asks.
     pub why: Option<String>,
-    /// Slots that are merged anew.
+    /// Partitions that are merged anew.
     pub merged: usize,
-    pub slots: usize,
+    pub partitions: usize,
 }
 
 impl DurabilityState {
@@ -195,8 +195,8 @@ impl Node {
             return None;
         }
         let why = stand.memory.read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
-        let (merged, slots) = *stand.refilled.lock();
-        Some(LossView { why, merged, slots })
+        let (merged, partitions) = *stand.refilled.lock();
+        Some(LossView { why, merged, partitions })
     }
 
     /// Finds out how this node stands, makes good what it lost, and notes what it remembers of the others, until it stops.
@@ -414,7 +414,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Gets back what was lost: first the layout has to know of it, then every slot is merged.
+    /// Gets back what was lost: first the layout has to know of it, then every partition is merged.
     async fn make_good(&mut self) -> Result<(), NodeError> {
         let Some(loss) = self.stand().memory.read(|known| known.loss.clone()) else { return Ok(()) };
         if !loss.begun {
@@ -441,9 +441,9 @@ impl Keeper {
             }
             return Ok(());
         }
-        let (merged, slots) = refilled(node, &view);
-        *self.stand().refilled.lock() = (merged, slots);
-        if merged == slots { self.is_refilled().await } else { Ok(()) }
+        let (merged, partitions) = refilled(node, &view);
+        *self.stand().refilled.lock() = (merged, partitions);
+        if merged == partitions { self.is_refilled().await } else { Ok(()) }
     }
 
     async fn say_lost(&self) {
@@ -481,21 +481,21 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
     due
 }
 
-/// What a node that has to merge a slot anew merges; none where it owns nothing of it.
-pub(in crate::node) fn refill_of(slot: &Slot, view: &View, me: NodeId) -> Option<Sources> {
-    let owns = slot.lists().any(|list| list.owners.contains(&me));
-    owns.then(|| slot.refill(me, &view.state.numbers()))
+/// What a node that has to merge a partition anew merges; none where it owns nothing of it.
+pub(in crate::node) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
+    let owns = assignment.lists().any(|list| list.owners.contains(&me));
+    owns.then(|| assignment.refill(me, &view.state.numbers()))
 }
 
-/// How many slots are merged, and of how many.
+/// How many partitions are merged, and of how many.
 fn refilled(node: &Node, view: &View) -> (usize, usize) {
     let me = node.who().node;
     let done = node.0.cluster.marks.read(|marks| marks.synced.clone());
     let wanted: Vec<_> = view
         .state
         .layout
-        .slots()
-        .filter_map(|(partition, slot)| Some((partition, refill_of(slot, view, me)?.since)))
+        .assignments()
+        .filter_map(|(partition, assignment)| Some((partition, refill_of(assignment, view, me)?.since)))
         .collect();
     let is_done = |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
     (wanted.iter().filter(is_done).count(), wanted.len())

@@ -16,7 +16,7 @@ use crate::base::time;
 use crate::control::consensus::Consensus as _;
 use crate::node::access::Caller;
 use crate::node::cluster::durability;
-use crate::node::cluster::handoff::pull::{Pulling, Slot, Turns};
+use crate::node::cluster::handoff::pull::{Pulling, Transfer, Turns};
 use crate::node::cluster::view::View;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
@@ -33,18 +33,18 @@ pub(in crate::node) mod give;
 pub(in crate::node) mod hinted;
 pub(in crate::node) mod pull;
 
-/// How far this node is with the slots that it is to own.
+/// How far this node is with the partitions that it is to own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Slots that it still has to merge.
-    pub slots: usize,
-    /// Bytes of objects that came for slots since the start.
+    /// Partitions that it still has to merge.
+    pub partitions: usize,
+    /// Bytes of objects that came for partitions since the start.
     pub bytes: u64,
-    /// How long the rest takes at the pace so far; none before a slot is merged.
+    /// How long the rest takes at the pace so far; none before a partition is merged.
     pub eta: Option<Duration>,
 }
 
-/// How fast slots come, while some are to come.
+/// How fast partitions come, while some are to come.
 #[derive(Debug, Default)]
 pub struct Pace {
     /// Since when, and how many there were then, or came to be since.
@@ -76,7 +76,7 @@ impl Pace {
 /// What the task remembers from one look to the next.
 struct Keeper {
     pulls: BTreeMap<PartitionId, Pulling>,
-    /// Slots that this node was seen to hold: of another list of theirs it needs what differs, even where the others made
+    /// Partitions that this node was seen to hold: of another list of theirs it needs what differs, even where the others made
     /// that the present one before it said a word.
     had: BTreeSet<PartitionId>,
     turns: Arc<Turns>,
@@ -93,14 +93,19 @@ struct Keeper {
 }
 
 impl Node {
-    /// How far this node is with the slots that it is to own.
+    /// How far this node is with the partitions that it is to own.
     #[must_use]
     pub fn handoff_progress(&self) -> Progress {
         let (view, me) = (self.view(), self.who().node);
         let numbers = view.state.numbers();
-        let slots = view.state.layout.slots().filter(|(_, slot)| !slot.sources(me, &numbers).is_empty()).count();
+        let partitions = view
+            .state
+            .layout
+            .assignments()
+            .filter(|(_, assignment)| !assignment.sources(me, &numbers).is_empty())
+            .count();
         let eta = self.0.cluster.pace().eta(time::mono());
-        Progress { slots, bytes: self.0.cluster.handed_off.load(Ordering::Relaxed), eta }
+        Progress { partitions, bytes: self.0.cluster.handed_off.load(Ordering::Relaxed), eta }
     }
 
     /// Why partitions on their way wait, where they do. Who knows the time at which that ends is who is asked.
@@ -203,22 +208,22 @@ impl Keeper {
         }
     }
 
-    /// Begins to merge the slots that this node is to own, and gives up those that it is not to own any more.
+    /// Begins to merge the partitions that this node is to own, and gives up those that it is not to own any more.
     fn pull(&mut self, node: &Node, view: &Arc<View>) {
         self.turns.pause(node.handoff_pause().is_some());
         let numbers = view.state.numbers();
         let (me, refills) = (node.who().node, node.is_refilling());
         let done = node.0.cluster.marks.read(|marks| marks.synced.clone());
         let mut left = 0;
-        for (partition, slot) in view.state.layout.slots() {
+        for (partition, assignment) in view.state.layout.assignments() {
             let since = done.get(&partition).copied().unwrap_or(0);
-            if slot.now.is_synced(me) || since > 0 || refills {
+            if assignment.now.is_synced(me) || since > 0 || refills {
                 self.had.insert(partition);
             }
             let wanted = if refills {
-                durability::refill_of(slot, view, me).filter(|sources| sources.since > since)
+                durability::refill_of(assignment, view, me).filter(|sources| sources.since > since)
             } else {
-                slot.sources(me, &numbers).into_iter().find(|sources| sources.since > since)
+                assignment.sources(me, &numbers).into_iter().find(|sources| sources.since > since)
             };
             left += usize::from(wanted.is_some());
             let same = self.pulls.get(&partition).is_some_and(|pulling| Some(&pulling.sources) == wanted.as_ref());
@@ -228,15 +233,15 @@ impl Keeper {
             }
             let Some(sources) = wanted else {
                 // What was merged for a list that another plan replaces is here, though it does not count.
-                if slot.next.is_none() || !ended {
+                if assignment.next.is_none() || !ended {
                     self.pulls.remove(&partition);
                 }
                 continue;
             };
             let before = self.pulls.remove(&partition);
             let here = if self.had.contains(&partition) { Here::Some } else { Here::Nothing };
-            let slot = Slot::new(node, view, partition);
-            let pulling = Pulling::begin(slot, sources, Arc::clone(&self.turns), here, before);
+            let transfer = Transfer::new(node, view, partition);
+            let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
             self.pulls.insert(partition, pulling);
         }
         node.0.cluster.pace().left(left, time::mono());
@@ -248,7 +253,7 @@ impl Keeper {
         let (adopted, synced) = node.0.cluster.marks.read(|marks| (marks.adopted, marks.synced.clone()));
         let layout = &view.state.layout;
         let unknown = |(partition, since): &(PartitionId, u64)| {
-            layout.slot(*partition).lists().any(|list| list.since == *since && !list.is_synced(me))
+            layout.assignment(*partition).lists().any(|list| list.since == *since && !list.is_synced(me))
         };
         let synced: Vec<_> = synced.into_iter().filter(unknown).collect();
         let is_new = layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
@@ -281,7 +286,7 @@ impl Keeper {
         }
         if self.forgotten_at != Some(version) && view.state.layout.is_at_rest() && view.state.members.len() > 1 {
             let (node, view, renewed_for) = (node.clone(), Arc::clone(view), Arc::clone(&self.renewed_for));
-            self.forgetting = Some(worker::spawn("giving up slots", async move {
+            self.forgetting = Some(worker::spawn("giving up partitions", async move {
                 let done = forget(&node, &view, &renewed_for).await;
                 match done {
                     Ok(()) => Some(version),
@@ -431,7 +436,10 @@ mod tests {
     fn finish(state: &mut State) {
         let numbers = state.numbers();
         for node in [1, 2, 3, 1, 2, 3] {
-            let lists = state.layout.slots().flat_map(|(p, slot)| slot.lists().map(move |list| (p, list.since)));
+            let lists = state
+                .layout
+                .assignments()
+                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
             let synced: Vec<_> = lists.collect();
             let version = state.layout.version;
             state.layout.report(NodeId(node), version, &synced, &numbers);

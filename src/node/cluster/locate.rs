@@ -12,7 +12,7 @@ use crate::node::cluster::view::{Lane, NotAnswered, View};
 use crate::node::error::NodeError;
 use crate::node::kv::replica::holding;
 use crate::proto::cluster::ring;
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::cluster::ring::numbers::BucketNumbers;
 use crate::proto::kv::key::{IndexKey, Key};
 use crate::proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
@@ -59,10 +59,10 @@ pub struct Held {
     pub values: u32,
 }
 
-/// How far a slot's transition has come.
+/// How far a partition's transition has come.
 #[must_use]
-pub fn phase_of(slot: &Slot) -> &'static str {
-    match &slot.next {
+pub fn phase_of(assignment: &Assignment) -> &'static str {
+    match &assignment.next {
         None => "settled",
         Some(next) if next.reads.is_none() => "both",
         Some(_) => "read_next",
@@ -78,23 +78,23 @@ impl Node {
         let view = self.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);
-        let slot = view.slot(place.partition());
+        let assignment = view.assignment(place.partition());
         let owners =
-            slot.write_owners(bucket.numbers).map(|owner| self.owner_view(&view, bucket.numbers, owner, &place));
+            assignment.write_owners(bucket.numbers).map(|owner| self.owner_view(&view, bucket.numbers, owner, &place));
         Ok(KeyLocation {
             hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
             partition: place.partition(),
-            epoch: slot.epoch,
-            phase: phase_of(slot),
+            epoch: assignment.epoch,
+            phase: phase_of(assignment),
             owners: future::join_all(owners).await,
         })
     }
 
     async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, place: &IndexKey) -> OwnerView {
-        let slot = view.slot(place.partition());
+        let assignment = view.assignment(place.partition());
         // A list may be longer than what the bucket counts.
-        let counted: Vec<bool> = slot.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
-        let lists = slot.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
+        let counted: Vec<bool> = assignment.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
+        let lists = assignment.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
         let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
         let held = if owner == self.who().node {
             // A node that is behind its own word does not know yet what it owns.

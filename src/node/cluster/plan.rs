@@ -173,7 +173,9 @@ impl Node {
     fn partition_bytes(&self, state: &State) -> Option<u64> {
         let (mut bytes, mut replicas) = (0_u64, 0_u64);
         for node in state.layout.nodes.keys() {
-            let holds = state.layout.slots().filter(|(_, slot)| slot.read_from().is_synced(*node)).count() as u64;
+            let holds =
+                state.layout.assignments().filter(|(_, assignment)| assignment.read_from().is_synced(*node)).count()
+                    as u64;
             if holds > 0 {
                 bytes = bytes.saturating_add(self.figures_of(*node)?.disk.stored);
                 replicas += holds;
@@ -382,8 +384,13 @@ pub(in crate::node) fn drain_of(member: &Member) -> Option<Drain> {
 
 /// Removed nodes in some list that were not given up yet.
 fn removed(state: &State) -> Vec<NodeId> {
-    let listed: BTreeSet<NodeId> =
-        state.layout.slots().flat_map(|(_, slot)| slot.lists()).flat_map(|list| &list.owners).copied().collect();
+    let listed: BTreeSet<NodeId> = state
+        .layout
+        .assignments()
+        .flat_map(|(_, assignment)| assignment.lists())
+        .flat_map(|list| &list.owners)
+        .copied()
+        .collect();
     let gone = |node: &NodeId| state.member(*node).is_none() && !state.gone.contains(node);
     listed.into_iter().filter(gone).collect()
 }

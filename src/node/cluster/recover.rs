@@ -186,8 +186,11 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
     );
     let open = known.last.map_or(0, |id| id.index).saturating_sub(known.committed.map_or(0, |id| id.index));
     let listed = |node: &NodeId| lost.contains(node);
-    let partitions =
-        state.layout.slots().filter(|(_, slot)| slot.lists().any(|list| list.owners.iter().any(listed))).count();
+    let partitions = state
+        .layout
+        .assignments()
+        .filter(|(_, assignment)| assignment.lists().any(|list| list.owners.iter().any(listed)))
+        .count();
     let mut given_up = vec![
         format!(
             "every change of buckets, tokens, users, nodes and owners that nodes {names} took and this node did not hear \

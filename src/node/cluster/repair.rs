@@ -71,8 +71,8 @@ fn count(counter: &AtomicU64, more: usize) {
 
 /// The buckets of which two nodes hold the same, once all is well.
 fn shared_buckets(view: &View, one: NodeId, other: NodeId, partition: PartitionId) -> BTreeSet<BucketId> {
-    let slot = view.slot(partition);
-    let shared = view.state.buckets.values().filter(|bucket| slot.shares(one, other, bucket.numbers));
+    let assignment = view.assignment(partition);
+    let shared = view.state.buckets.values().filter(|bucket| assignment.shares(one, other, bucket.numbers));
     shared.map(|bucket| bucket.id).collect()
 }
 
@@ -85,8 +85,8 @@ impl Node {
         }
         let surveys = self.0.cluster.repair.surveys.lock();
         let survey = surveys.get(&partition)?;
-        let (slot, me) = (view.slot(partition), self.who().node);
-        let counts = |id: BucketId| view.bucket(id).is_some_and(|known| slot.shares(me, other, known.numbers));
+        let (assignment, me) = (view.assignment(partition), self.who().node);
+        let counts = |id: BucketId| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
         Some(Root { sum: survey.sum_of(counts), settled: survey.as_of >= self.0.store.changed(partition) })
     }
 
@@ -117,21 +117,21 @@ impl Rounds {
         self.under_way.retain(|comparing| !comparing.is_finished());
         let view = node.view();
         let me = node.who().node;
-        let slots = |other: NodeId| {
+        let partitions = |other: NodeId| {
             let both = |partition: &PartitionId| !shared_buckets(&view, me, other, *partition).is_empty();
             PartitionId::all().filter(both).collect::<BTreeSet<_>>()
         };
         let others = view.state.members.keys().copied().filter(|other| *other != me);
         let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> =
-            others.map(|other| (other, slots(other))).filter(|(_, slots)| !slots.is_empty()).collect();
+            others.map(|other| (other, partitions(other))).filter(|(_, partitions)| !partitions.is_empty()).collect();
         node.0
             .cluster
             .repair
             .ledger
             .lock()
-            .keep(|partition, other| pairs.get(&other).is_some_and(|slots| slots.contains(&partition)));
+            .keep(|partition, other| pairs.get(&other).is_some_and(|partitions| partitions.contains(&partition)));
         let there = pairs.into_iter().filter(|(other, _)| !node.is_silent(*other));
-        let asked = there.map(|(other, slots)| ask_roots(node, &view, other, slots));
+        let asked = there.map(|(other, partitions)| ask_roots(node, &view, other, partitions));
         for (other, roots) in join_all(asked).await {
             self.compare(node, &view, other, roots);
         }
@@ -155,14 +155,14 @@ impl Rounds {
     }
 }
 
-/// What another node holds of slots, where it says so.
+/// What another node holds of partitions, where it says so.
 async fn ask_roots(
     node: &Node,
     view: &View,
     other: NodeId,
-    slots: BTreeSet<PartitionId>,
+    partitions: BTreeSet<PartitionId>,
 ) -> (NodeId, Vec<(PartitionId, Root)>) {
-    let asked = slots.iter().map(|partition| (*partition, view.slot(*partition).epoch)).collect();
+    let asked = partitions.iter().map(|partition| (*partition, view.assignment(*partition).epoch)).collect();
     let question = RequestFrame {
         epoch: view.state.layout.version,
         view: view.index,
@@ -170,17 +170,17 @@ async fn ask_roots(
         left_ms: time::millis(ANSWER_BUDGET),
         floor: 0,
         stamp: node.stamp(),
-        request: Request::Roots { slots: asked },
+        request: Request::Roots { partitions: asked },
     };
     let roots = match node.ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET).await {
         Ok(ResponseFrame { response: Response::Roots(roots), .. })
-            if roots.len() == slots.len() && roots.len() <= PARTITIONS =>
+            if roots.len() == partitions.len() && roots.len() <= PARTITIONS =>
         {
             roots
         }
         Ok(_) | Err(_) => Vec::new(),
     };
-    (other, slots.into_iter().zip(roots).filter_map(|(partition, root)| Some((partition, root?))).collect())
+    (other, partitions.into_iter().zip(roots).filter_map(|(partition, root)| Some((partition, root?))).collect())
 }
 
 /// A comparison has ended.

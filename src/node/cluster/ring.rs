@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::node::cluster::locate::phase_of;
 use crate::node::cluster::view::View;
 use crate::proto::cluster::ring::health::{Health, PartitionHealth, standing};
-use crate::proto::cluster::ring::layout::{Layout, List, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Layout, List};
 use crate::proto::control::members::Member;
 
 /// Within so many of a list a node counts as an owner here: the default of buckets, as in a plan's preview.
@@ -158,11 +158,15 @@ impl Node {
     #[must_use]
     pub fn lost_with(&self, node: NodeId) -> usize {
         let (state, live) = (self.state(), self.live());
-        let elsewhere = |slot: &Slot| {
-            slot.now.owners.iter().any(|owner| *owner != node && live.contains(owner) && slot.now.is_synced(*owner))
+        let elsewhere = |assignment: &Assignment| {
+            assignment
+                .now
+                .owners
+                .iter()
+                .any(|owner| *owner != node && live.contains(owner) && assignment.now.is_synced(*owner))
         };
-        let its = state.layout.slots().filter(|(_, slot)| slot.now.owners.contains(&node));
-        its.filter(|(_, slot)| !elsewhere(slot)).count()
+        let its = state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&node));
+        its.filter(|(_, assignment)| !elsewhere(assignment)).count()
     }
 
     /// How many copies of the data there are, of those that there should be.
@@ -170,11 +174,11 @@ impl Node {
     pub fn copies(&self) -> Copies {
         let (state, live) = (self.state(), self.live());
         let mut copies = Copies { wanted: 0, there: 0, each: 0 };
-        for (_, slot) in state.layout.slots() {
-            let owners = slot.now.owners.iter().take(COUNTED);
+        for (_, assignment) in state.layout.assignments() {
+            let owners = assignment.now.owners.iter().take(COUNTED);
             copies.each = copies.each.max(owners.len());
             copies.wanted += owners.len();
-            copies.there += owners.filter(|owner| live.contains(owner) && slot.now.is_synced(**owner)).count();
+            copies.there += owners.filter(|owner| live.contains(owner) && assignment.now.is_synced(**owner)).count();
         }
         copies
     }
@@ -185,20 +189,20 @@ impl Node {
         let view = self.view();
         let layout: &Layout = &view.state.layout;
         let stands = standing(layout, &self.live(), &view.state.user_numbers());
-        let partition = |((id, slot), stands): ((PartitionId, &Slot), &PartitionHealth)| {
-            let next = slot.next.as_ref().map(|next| list_view(&next.list));
+        let partition = |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
+            let next = assignment.next.as_ref().map(|next| list_view(&next.list));
             let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
             PartitionView {
                 id,
-                epoch: slot.epoch,
-                phase: phase_of(slot),
+                epoch: assignment.epoch,
+                phase: phase_of(assignment),
                 strict,
                 weak,
-                now: list_view(&slot.now),
+                now: list_view(&assignment.now),
                 next,
             }
         };
-        let partitions: Vec<_> = layout.slots().zip(&stands).map(partition).collect();
+        let partitions: Vec<_> = layout.assignments().zip(&stands).map(partition).collect();
         let leaving = layout.leaving.iter().map(|(id, zone)| (*id, zone.clone()));
         let mut nodes: Vec<_> = layout.nodes.iter().map(|(id, node)| (*id, node.zone.clone())).chain(leaving).collect();
         nodes.sort_unstable();
@@ -232,7 +236,11 @@ impl Node {
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let (numbers, live) = (view.state.user_numbers(), self.live());
         let left = |node: NodeId| {
-            view.state.layout.slots().filter(|(_, slot)| !slot.sources(node, &numbers).is_empty()).count()
+            view.state
+                .layout
+                .assignments()
+                .filter(|(_, assignment)| !assignment.sources(node, &numbers).is_empty())
+                .count()
         };
         let there = view.state.members.iter().filter(|(id, _)| view.state.member(**id).is_some());
         let of_node = |(id, member): (&NodeId, &Member)| {
@@ -255,7 +263,7 @@ impl Node {
         let progress = self.handoff_progress();
         HandoffView {
             node: self.who().node,
-            partitions: progress.slots,
+            partitions: progress.partitions,
             bytes: progress.bytes,
             eta_s: progress.eta.map(|eta| eta.as_secs()),
         }
@@ -285,8 +293,8 @@ fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
 
 pub(in crate::node) fn phases_of(layout: &Layout) -> Phases {
     let mut phases = Phases::default();
-    for (_, slot) in layout.slots() {
-        match &slot.next {
+    for (_, assignment) in layout.assignments() {
+        match &assignment.next {
             None => phases.settled += 1,
             Some(next) if next.reads.is_none() => phases.both += 1,
             Some(_) => phases.read_next += 1,

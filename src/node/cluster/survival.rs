@@ -118,7 +118,7 @@ impl Node {
 /// Whether all owners have what they are to have.
 pub(in crate::node) fn is_synced(state: &State) -> bool {
     let whole = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
-    state.layout.slots().all(|(_, slot)| slot.next.is_none() && whole(&slot.now))
+    state.layout.assignments().all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
 }
 
 /// Why a cluster with one owner of data survives nothing.

@@ -20,7 +20,7 @@ use crate::net::peer::round_trips::Pings;
 use crate::node::Node;
 use crate::node::error::NodeError;
 use crate::proto::cluster::ring::layout;
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::cluster::ring::numbers::BucketNumbers;
 use crate::proto::control::members::Member;
 use crate::proto::control::{Bucket, State};
@@ -46,7 +46,7 @@ pub type Waiting<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub enum Lane {
     /// Devices wait for it.
     Requests,
-    /// Slots on their way, and what was missed.
+    /// Partitions on their way, and what was missed.
     Bulk,
 }
 
@@ -102,10 +102,10 @@ impl View {
         Self { index, state, buckets }
     }
 
-    /// A partition's slot.
+    /// Who owns a partition.
     #[must_use]
-    pub fn slot(&self, partition: PartitionId) -> &Slot {
-        self.state.layout.slot(partition)
+    pub fn assignment(&self, partition: PartitionId) -> &Assignment {
+        self.state.layout.assignment(partition)
     }
 
     /// A bucket by its name.
@@ -232,7 +232,7 @@ impl Node {
         self.0.cluster.silent.lock().insert(node, time::mono() + SILENCE_REMEMBERED);
     }
 
-    /// A question about a slot, as this view sees it.
+    /// A question about a partition, as this view sees it.
     pub(in crate::node) fn question(
         &self,
         view: &View,
@@ -243,7 +243,7 @@ impl Node {
         self.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }
 
-    /// The same with what was read when the slot's floor was this.
+    /// The same with what was read when the partition's floor was this.
     pub(in crate::node) fn question_at(
         &self,
         view: &View,
@@ -252,7 +252,7 @@ impl Node {
         left_ms: u64,
         request: Request,
     ) -> Vec<u8> {
-        let epoch = view.slot(partition).epoch;
+        let epoch = view.assignment(partition).epoch;
         let stamp = self.stamp();
         RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
             .encode()

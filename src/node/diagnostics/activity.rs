@@ -81,8 +81,8 @@ impl Node {
             self.live().into_iter().map(|node| (node, Partitions::default())).collect();
         asked.entry(me).or_default();
         let all = PartitionId::all().count();
-        for (partition, slot) in self.state().layout.slots() {
-            let owners = &slot.now.owners;
+        for (partition, assignment) in self.state().layout.assignments() {
+            let owners = &assignment.now.owners;
             let counts = owners
                 .iter()
                 .find(|owner| **owner == me)

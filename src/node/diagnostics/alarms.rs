@@ -312,10 +312,10 @@ impl Node {
 
     fn findings_of_this_node(&self) -> Vec<Finding> {
         let (me, mut found) = (self.me(), self.findings_of_twins());
-        if let Some(LossView { why: Some(why), merged, slots }) = self.loss() {
+        if let Some(LossView { why: Some(why), merged, partitions }) = self.loss() {
             let cause = format!(
                 "This machine lost data that it had confirmed: {why}. It copies the data back from the other machines, and \
-                 answers no requests until then: {merged} of {slots} parts are back."
+                 answers no requests until then: {merged} of {partitions} parts are back."
             );
             found.push(Finding::new(Code::Recovering, me, cause, "Leave it running, and check its disk."));
         }
@@ -359,7 +359,7 @@ impl Node {
 
     fn stuck(&self) -> Option<Finding> {
         let progress = self.handoff_progress();
-        let left = if self.handoff_pause().is_some() { 0 } else { progress.slots };
+        let left = if self.handoff_pause().is_some() { 0 } else { progress.partitions };
         let still_ms = self.0.cluster.alarms.still.lock().look(left, progress.bytes, time::steady_ms().0);
         if still_ms < millis(TRANSFER_STUCK) {
             return None;

@@ -11,7 +11,7 @@ use crate::node::cluster::repair::Counts;
 use crate::node::cluster::survival::Survives;
 use crate::node::diagnostics::telemetry::Gauge;
 use crate::node::{Node, worker};
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::diagnostics::alarm::Alarm;
 
 /// The commit it was built from.
@@ -107,21 +107,23 @@ pub struct JournalCounts {
 impl Node {
     fn owned_partitions(&self) -> usize {
         let (state, me) = (self.state(), self.who().node);
-        let owns = |slot: &Slot| slot.lists().any(|list| list.owners.contains(&me));
-        state.layout.slots().filter(|(_, slot)| owns(slot)).count()
+        let owns = |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
+        state.layout.assignments().filter(|(_, assignment)| owns(assignment)).count()
     }
 
     fn ring_counts(&self) -> RingCounts {
         let state = self.state();
         let layout = &state.layout;
-        let behind = |slot: &Slot| slot.lists().any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)));
-        let Progress { slots, bytes, .. } = self.handoff_progress();
+        let behind = |assignment: &Assignment| {
+            assignment.lists().any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
+        };
+        let Progress { partitions, bytes, .. } = self.handoff_progress();
         RingCounts {
             version: layout.version,
             nodes: layout.nodes.keys().map(|node| node.0).collect(),
-            moving: layout.slots().filter(|(_, slot)| slot.next.is_some()).count(),
-            behind: layout.slots().filter(|(_, slot)| behind(slot)).count(),
-            to_merge: slots,
+            moving: layout.assignments().filter(|(_, assignment)| assignment.next.is_some()).count(),
+            behind: layout.assignments().filter(|(_, assignment)| behind(assignment)).count(),
+            to_merge: partitions,
             merged_bytes: bytes,
         }
     }

@@ -54,7 +54,7 @@ fn write_rules(view: &View, place: &IndexKey, w: Option<u8>) -> Option<Vec<Quoru
         let need = quorum.need.max(w.map_or(0, usize::from)).min(quorum.owners.len());
         Quorum { need, ..quorum }
     };
-    Some(view.slot(place.partition()).writes(known.numbers).map(rule).map(raised).collect())
+    Some(view.assignment(place.partition()).writes(known.numbers).map(rule).map(raised).collect())
 }
 
 /// The bucket went in between.

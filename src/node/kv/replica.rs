@@ -43,13 +43,13 @@ pub(in crate::node) fn holding(node: &Node, place: &IndexKey) -> Holding {
 impl Node {
     /// Answers a question of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
-        let (slot, floor, response) = match RequestFrame::decode(bytes) {
+        let (partition, floor, response) = match RequestFrame::decode(bytes) {
             Ok(question) => {
                 self.hear_stamp(question.stamp);
                 // Before anything is read: what is told is of now or later.
-                let slot = question.partition();
-                let floor = slot.map_or(0, |slot| self.floor_for(slot, &question));
-                (slot, floor, self.respond(from, question).await)
+                let partition = question.partition();
+                let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
+                (partition, floor, self.respond(from, question).await)
             }
             Err(error) => {
                 tracing::debug!(%from, %error, "a question of another node is not understood");
@@ -57,16 +57,16 @@ impl Node {
             }
         };
         let (view, steady_ms, standing) = (self.view().index, time::steady_ms().0, self.durable_positions());
-        let purged = slot.and_then(|slot| self.0.store.purged(slot));
+        let purged = partition.and_then(|partition| self.0.store.purged(partition));
         ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.stamp(), response }.encode()
     }
 
     /// This node's floor. Whoever asks for objects would not store what was read below its own.
-    fn floor_for(&self, slot: PartitionId, question: &RequestFrame) -> u64 {
+    fn floor_for(&self, partition: PartitionId, question: &RequestFrame) -> u64 {
         if matches!(question.request, Request::These { .. } | Request::PageOfObjects { .. }) {
-            self.0.store.raise_floor(slot, question.floor);
+            self.0.store.raise_floor(partition, question.floor);
         }
-        self.0.store.floor(slot)
+        self.0.store.floor(partition)
     }
 
     /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
@@ -80,9 +80,9 @@ impl Node {
         if let Request::Task(request) = question.request {
             return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
         }
-        let slot = question.partition();
-        if slot.is_none() && !matches!(question.request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_))
-        {
+        let partition = question.partition();
+        let spans_many = matches!(question.request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_));
+        if partition.is_none() && !spans_many {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
@@ -94,7 +94,7 @@ impl Node {
             return Response::Refused(Why::NotYet);
         }
         let view = self.view();
-        if slot.is_some_and(|slot| view.slot(slot).is_over(question.epoch)) {
+        if partition.is_some_and(|partition| view.assignment(partition).is_over(question.epoch)) {
             return Response::Refused(Why::Stale);
         }
         match question.request {
@@ -125,7 +125,7 @@ impl Node {
             Request::These { partition, places } => self.these(&view, partition, &places),
             Request::Where { place } => self.show(&view, &place),
             Request::Rows(request) => Box::pin(self.rows(&view, question.epoch, *request)).await,
-            Request::Roots { slots } => self.tell_roots(&view, from, &slots),
+            Request::Roots { partitions } => self.tell_roots(&view, from, &partitions),
             Request::Leaves { partition } => Box::pin(self.tell_leaves(&view, from, partition)).await,
             Request::PageOfLeaves { partition, leaves, after } => {
                 Box::pin(self.tell_page_of_leaves(&view, from, partition, leaves, after)).await
@@ -142,11 +142,11 @@ impl Node {
         }
     }
 
-    /// What is held, for people: owners only, so that what is left of a slot given up is not taken for a copy.
+    /// What is held, for people: owners only, so that what is left of a partition given up is not taken for a copy.
     fn show(&self, view: &View, place: &WireKey) -> Response {
         let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
         let Some(Known { numbers, .. }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.slot(place.partition()).is_owner(self.who().node, numbers) {
+        if !view.assignment(place.partition()).is_owner(self.who().node, numbers) {
             return Response::Refused(Why::NotOwner);
         }
         Response::Where(holding(self, &place))
@@ -182,7 +182,7 @@ impl Node {
         // object is not among that, and must not count under the old rules.
         let (view, is_serving) = (self.view(), self.is_serving());
         let outcome = |one| match one {
-            Ok((partition, epoch, _)) if view.slot(partition).is_too_late(epoch) => Merged::Stale,
+            Ok((partition, epoch, _)) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,
             Ok((_, _, top)) => Merged::Held(top),
             Err(refused) => refused,
@@ -192,7 +192,7 @@ impl Node {
 
     fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Merging, Merged> {
         let place = merge.place.get().ok_or(Merged::Refused)?;
-        if view.slot(place.partition()).is_over(merge.epoch) {
+        if view.assignment(place.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
         }
         let Known { kind, .. } = view.bucket(place.bucket()).ok_or(Merged::Refused)?;
@@ -214,7 +214,7 @@ impl Node {
         let Forwarded { job, place, action, basis, condition, op, keyed, w } = forwarded;
         let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
         let Some(Known { kind, numbers }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.slot(place.partition()).is_owner(self.who().node, numbers) {
+        if !view.assignment(place.partition()).is_owner(self.who().node, numbers) {
             return Response::Refused(Why::NotOwner);
         }
         let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };

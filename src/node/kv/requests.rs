@@ -16,7 +16,7 @@ use crate::node::cluster::view::{View, now_ms};
 use crate::node::error::NodeError;
 use crate::node::kv::coordinator::read::Level;
 use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone};
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::control::Bucket;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Context, token};
@@ -193,21 +193,21 @@ impl Node {
     /// Writes here, over the owners, or at one of them.
     pub(in crate::node) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
         let place = &wanted.place;
-        let slot = view.slot(place.partition());
+        let assignment = view.assignment(place.partition());
         let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
         let me = self.who().node;
-        let stored_here = self.is_alone(slot);
+        let stored_here = self.is_alone(assignment);
         if stored_here {
             let begun = self.begin(place, &wanted.update)?;
             if let Some(pending) = begun.pending {
                 pending.durable().await?;
             }
             // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
-            if self.view().slot(place.partition()).epoch == slot.epoch {
+            if self.view().assignment(place.partition()).epoch == assignment.epoch {
                 return Ok(Done { context: begun.context, stamp: begun.stamp, acked_by: vec![me] });
             }
         }
-        let written = if !self.is_serving() || !slot.is_owner(me, known.numbers) {
+        let written = if !self.is_serving() || !assignment.is_owner(me, known.numbers) {
             Box::pin(self.forward(&wanted)).await
         } else {
             if !wanted.may_repeat && !stored_here {
@@ -227,13 +227,13 @@ impl Node {
     pub(super) fn owns(&self, place: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(place.bucket());
-        known.is_some_and(|known| view.slot(place.partition()).is_owner(self.who().node, known.numbers))
+        known.is_some_and(|known| view.assignment(place.partition()).is_owner(self.who().node, known.numbers))
     }
 
-    /// Whether this node is the only one that has to do with a slot.
-    pub(super) fn is_alone(&self, slot: &Slot) -> bool {
+    /// Whether this node is the only one that has to do with a partition.
+    pub(super) fn is_alone(&self, assignment: &Assignment) -> bool {
         let me = self.who().node;
-        slot.next.is_none() && slot.now.owners == [me] && slot.now.is_synced(me) && self.is_serving()
+        assignment.next.is_none() && assignment.now.owners == [me] && assignment.now.is_synced(me) && self.is_serving()
     }
 
     /// What names exactly the live values of a key, for [`Node::put_unchanged`]; empty where there is none.
@@ -325,9 +325,9 @@ impl Node {
         let view = self.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);
-        let owners = view.slot(place.partition()).write_owners(bucket.numbers).count();
+        let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
         check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
-        let object = if self.is_alone(view.slot(place.partition())) {
+        let object = if self.is_alone(view.assignment(place.partition())) {
             self.0.store.read(&place)?
         } else {
             let level = Level { r: options.r, all: options.consistency == Consistency::All };
@@ -371,7 +371,7 @@ impl Node {
 
 /// Those that keep a key.
 fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
-    view.slot(place.partition()).write_owners(bucket.numbers).collect()
+    view.assignment(place.partition()).write_owners(bucket.numbers).collect()
 }
 
 /// Which operations are remembered now.

@@ -18,7 +18,7 @@ pub const RETRY_MS: u64 = 500;
 /// How long a source may take for one page.
 pub const PAGE_MS: u64 = 2_000;
 
-/// What a node has of a slot before it pulls.
+/// What a node has of a partition before it pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Here {
     /// Nothing worth asking about.
@@ -83,12 +83,12 @@ struct Copying<P> {
     storing: usize,
 }
 
-/// One slot on its way to this node, in one epoch.
+/// One partition on its way to this node, in one epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull<P> {
     sources: Vec<NodeId>,
     merged: BTreeSet<NodeId>,
-    /// Much of the slot is here: digests say what is not.
+    /// Much of the partition is here: digests say what is not.
     some: bool,
     /// Up to where all that a source gave is durable here: there it goes on, where it failed in the middle. It had adopted
     /// the epoch before it gave the first page, so what it took since is with the other owners as well.
@@ -113,7 +113,7 @@ impl<P: Clone> Pull<P> {
         Self { sources, merged, some, cursors, turn: 0, copying: None, rest_until_ms: 0, question: 0, todo: None }
     }
 
-    /// What the next pull of the slot begins with, where this one ends early.
+    /// What the next pull of the partition begins with, where this one ends early.
     #[must_use]
     pub fn here(&self) -> Here {
         if self.some { Here::Some } else { Here::Nothing }
@@ -179,7 +179,7 @@ impl<P: Clone> Pull<P> {
 
     /// Digests came, up to `last`; `more` follow; those at `differing` are not what is here. Here is what is durable and the
     /// newest of its place: a place that is being emptied is durable for a moment still, and what is not durable could be
-    /// lost behind a note that the slot is synced, for that stands in a file of its own.
+    /// lost behind a note that the partition is synced, for that stands in a file of its own.
     pub fn digests(&mut self, question: u64, differing: Vec<P>, last: Option<P>, more: bool, now_ms: u64) {
         let Some(copying) = self.copying.as_mut().filter(|_| question == self.question) else { return };
         if copying.step != Step::Digests {
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_holds_the_slot_asks_for_differences_only() {
+    fn a_node_that_holds_the_partition_asks_for_differences_only() {
         let mut pull = Pull::<u8>::new(A, vec![A, B], Here::All);
         pull.go_on(0);
         assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 1, after: None }));

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Candidate, Layout, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout};
 use crate::proto::cluster::ring::numbers::BucketNumbers;
 use crate::proto::cluster::ring::plan::{Plan, Preview};
 use crate::proto::control::members::{Change, LayoutCommit, Member, MemberState};
@@ -211,10 +211,10 @@ impl State {
         gone.retain(|node| layout.lists(*node));
     }
 
-    /// Begins the plan that the members ask for, once no slot is about to finish an earlier change: it would refuse.
+    /// Begins the plan that the members ask for, once no partition is about to finish an earlier change: it would refuse.
     fn commit_wanted(&mut self) {
         let wanted = self.wanted();
-        if wanted == self.layout.nodes || !self.layout.slots().all(|(_, slot)| can_be_aimed(slot)) {
+        if wanted == self.layout.nodes || !self.layout.assignments().all(|(_, assignment)| can_be_aimed(assignment)) {
             return;
         }
         let plan = Plan::new(&self.layout, wanted);
@@ -239,12 +239,13 @@ impl State {
 
     fn move_members(&mut self) {
         let layout: &Layout = &self.layout;
-        let comes = |node: NodeId, slot: &Slot| {
-            let next = slot.next.as_ref().is_some_and(|next| next.list.owners.contains(&node));
-            next && !slot.now.owners.contains(&node)
+        let comes = |node: NodeId, assignment: &Assignment| {
+            let next = assignment.next.as_ref().is_some_and(|next| next.list.owners.contains(&node));
+            next && !assignment.now.owners.contains(&node)
         };
-        let has_joined =
-            |node: NodeId| layout.nodes.contains_key(&node) && !layout.slots().any(|(_, slot)| comes(node, slot));
+        let has_joined = |node: NodeId| {
+            layout.nodes.contains_key(&node) && !layout.assignments().any(|(_, assignment)| comes(node, assignment))
+        };
         let moved = |(node, state): (NodeId, MemberState)| match state {
             MemberState::Joining if has_joined(node) => Some((node, MemberState::Member, "it has joined")),
             MemberState::Leaving if !layout.lists(node) => {
@@ -294,6 +295,6 @@ impl State {
     }
 }
 
-fn can_be_aimed(slot: &Slot) -> bool {
-    slot.next.as_ref().is_none_or(|next| next.reads.is_none())
+fn can_be_aimed(assignment: &Assignment) -> bool {
+    assignment.next.as_ref().is_none_or(|next| next.reads.is_none())
 }

@@ -127,7 +127,11 @@ impl State {
             return Err(Refused::Unfit { old, new });
         }
         let put = |node: &NodeId| if *node == old { new } else { *node };
-        let lists = self.layout.slots().map(|(_, slot)| slot.target().owners.iter().map(put).collect()).collect();
+        let lists = self
+            .layout
+            .assignments()
+            .map(|(_, assignment)| assignment.target().owners.iter().map(put).collect())
+            .collect();
         let mut nodes = self.layout.nodes.clone();
         nodes.remove(&old);
         nodes.insert(new, candidate);

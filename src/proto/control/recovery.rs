@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn epochs(state: &State) -> BTreeSet<u64> {
-        state.layout.slots().map(|(_, slot)| slot.epoch).collect()
+        state.layout.assignments().map(|(_, assignment)| assignment.epoch).collect()
     }
 
     #[test]
@@ -105,7 +105,9 @@ mod tests {
         let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(removed), [true, true, false]);
         // Data is not given up by it.
-        let owners = |state: &State| state.layout.slots().map(|(_, slot)| slot.now.owners.clone()).collect::<Vec<_>>();
+        let owners = |state: &State| {
+            state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect::<Vec<_>>()
+        };
         assert_eq!((owners(&state), &state.gone), (owners(&before), &BTreeSet::new()));
         for log in [&state.audit, &state.access_audit] {
             let last = log.entries().next_back().unwrap();

@@ -176,7 +176,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Users, held(users.len(), bytes(users))),
         (Id::Sessions, held(sessions.len(), bytes(sessions))),
         (Id::Members, held(members.len(), bytes(&(members, next_node, partings)))),
-        (Id::Layout, held(layout.slots().count(), bytes(&(layout, gone)))),
+        (Id::Layout, held(layout.assignments().count(), bytes(&(layout, gone)))),
         (Id::Plan, held(usize::from(staged.is_some()), bytes(&(staged, next_plan)))),
         (
             Id::Settings,

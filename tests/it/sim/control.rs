@@ -48,7 +48,7 @@ pub enum Change {
         node: NodeId,
         /// The newest layout version that it has adopted.
         adopted: u64,
-        /// Slots that it has merged, with the epochs.
+        /// Partitions that it has merged, with the epochs.
         synced: Vec<(PartitionId, u64)>,
     },
 }

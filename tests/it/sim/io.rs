@@ -51,7 +51,7 @@ pub enum Event {
         /// The job.
         job: u64,
     },
-    /// A node looks after its slots and hints.
+    /// A node looks after its partitions and hints.
     Tick {
         /// The machine.
         host: Host,

@@ -11,13 +11,13 @@ use crate::proto::kv::object::Stamp;
 pub enum Note {
     /// A layout version was adopted.
     Adopted(u64),
-    /// A slot was merged from enough owners to count in the list that came in this version.
+    /// A partition was merged from enough owners to count in the list that came in this version.
     Synced(PartitionId, u64),
     /// A floor was agreed to, for tombstones with stamps up to this.
     Floor(PartitionId, u64, Option<Stamp>),
-    /// What was purged in a slot had stamps up to this.
+    /// What was purged in a partition had stamps up to this.
     Purged(PartitionId, Option<Stamp>),
-    /// Who may have missed something, and in which slots: all of it.
+    /// Who may have missed something, and in which partitions: all of it.
     Missed(BTreeSet<(NodeId, PartitionId)>),
 }
 
@@ -26,13 +26,13 @@ pub enum Note {
 pub struct Marks {
     /// The newest layout version that was adopted.
     pub adopted: u64,
-    /// Slots merged, and for which list.
+    /// Partitions merged, and for which list.
     pub synced: BTreeMap<PartitionId, u64>,
     /// Floors of partitions.
     pub floors: BTreeMap<PartitionId, u64>,
     /// The highest stamps of what was purged in them.
     pub purged: BTreeMap<PartitionId, Option<Stamp>>,
-    /// Who may have missed something in which slot.
+    /// Who may have missed something in which partition.
     pub missed: BTreeSet<(NodeId, PartitionId)>,
 }
 

@@ -12,7 +12,7 @@ use crate::faults::Fault;
 use crate::io::{Event, Io, host_of, node_of};
 use crate::marks::{MarksFile, Note};
 use crate::net::Host;
-use crate::proto::cluster::ring::layout::Slot;
+use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::kv::causal::Actor;
 use crate::proto::kv::object::{Memory, Stamp};
 use crate::proto::mutant::Mutant;
@@ -28,7 +28,7 @@ pub mod tombstones;
 use coordinate::BUDGET;
 pub use coordinate::{Job, ReplyTo};
 
-/// How often a node looks after its slots and hints.
+/// How often a node looks after its partitions and hints.
 pub const TICK: Us = 200_000;
 /// Hints delivered at a time.
 const HINTS_AT_ONCE: usize = 8;
@@ -56,9 +56,9 @@ pub enum Then {
         /// Which minting it was.
         round: u32,
     },
-    /// An object of a slot on its way is stored.
+    /// An object of a partition on its way is stored.
     Pulled {
-        /// The slot.
+        /// The partition.
         partition: PartitionId,
         /// The question that brought it.
         question: u64,
@@ -67,7 +67,7 @@ pub enum Then {
     Repaired {
         /// The other owner.
         other: NodeId,
-        /// The slot.
+        /// The partition.
         partition: PartitionId,
         /// The question that brought it.
         question: u64,
@@ -77,9 +77,9 @@ pub enum Then {
         /// Who waits for it; none: this node began the purge.
         to: Option<(NodeId, u64)>,
     },
-    /// What a source has of a slot is here; what is missing is asked for.
+    /// What a source has of a partition is here; what is missing is asked for.
     Compared {
-        /// The slot.
+        /// The partition.
         partition: PartitionId,
         /// The question that brought the digests.
         question: u64,
@@ -102,7 +102,7 @@ pub struct Node {
     pub disk: Disk,
     /// and what it has to remember of its part in the ring.
     pub marks: MarksFile,
-    /// Who missed what; the marks know only in which slots.
+    /// Who missed what; the marks know only in which partitions.
     pub hints: BTreeSet<(NodeId, KeyId)>,
     /// The node in its present life.
     pub actor: Actor,
@@ -112,7 +112,7 @@ pub struct Node {
     pub view: usize,
     /// What it is doing.
     pub jobs: BTreeMap<u64, Job>,
-    /// Slots on their way here.
+    /// Partitions on their way here.
     pub pulls: handoff::Pulls,
     /// Floors of partitions, as the running process goes by them.
     floors: BTreeMap<PartitionId, u64>,
@@ -122,7 +122,7 @@ pub struct Node {
     purges: tombstones::Purges,
     /// What it knows of the others' copies.
     repairs: repair::Repairs,
-    /// The view in which its slots were looked at last.
+    /// The view in which its partitions were looked at last.
     looked_at: Option<usize>,
     next_job: u64,
     waiters: VecDeque<(u64, Then)>,
@@ -196,10 +196,10 @@ impl Node {
         self.next_job = u64::from(life) << 32 | 1;
         let delay = io.rng.within(1, TICK);
         io.queue.after(delay, Event::Tick { host: self.host, life });
-        // Of what others missed only the slots are known: everything in them is told.
+        // Of what others missed only the partitions are known: everything in them is told.
         for (number, partition) in io.partition_of.iter().enumerate() {
             let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
-            let missed = self.marks.durable.missed.iter().filter(|(_, slot)| slot == partition);
+            let missed = self.marks.durable.missed.iter().filter(|(_, assignment)| assignment == partition);
             self.hints.extend(missed.map(|(to, _)| (*to, place)));
         }
         self.adopt(io);
@@ -291,7 +291,7 @@ impl Node {
         self.tell_at(io, to, job, (0, None), tell);
     }
 
-    /// Answers what is about a slot with this floor.
+    /// Answers what is about a partition with this floor.
     fn tell_at(&mut self, io: &mut Io, to: NodeId, job: u64, (floor, purged): (u64, Option<Stamp>), tell: Tell) {
         let word =
             Word::Tell { from: self.id, job, view: self.view, steady_ms: self.steady_ms(io), floor, purged, tell };
@@ -372,9 +372,9 @@ impl Node {
         Arc::clone(io.log.view(self.view))
     }
 
-    /// The slot of a partition in a view.
-    fn slot(view: &View, partition: PartitionId) -> &Slot {
-        view.layout.slot(partition)
+    /// Who owns a partition in a view.
+    fn assignment(view: &View, partition: PartitionId) -> &Assignment {
+        view.layout.assignment(partition)
     }
 
     /// Its copy of the control state has come so far.
@@ -479,7 +479,7 @@ impl Node {
         owners
     }
 
-    /// Looks after reports, slots and hints.
+    /// Looks after reports, partitions and hints.
     pub fn tick(&mut self, io: &mut Io) {
         let life = io.lives[self.host].0;
         io.queue.after(TICK, Event::Tick { host: self.host, life });
@@ -501,7 +501,7 @@ impl Node {
     fn report(&mut self, io: &mut Io, view: &View) {
         let adopted = self.marks.durable.adopted;
         let unknown = |(partition, since): &(&PartitionId, &u64)| {
-            let mut lists = Self::slot(view, **partition).lists();
+            let mut lists = Self::assignment(view, **partition).lists();
             lists.any(|list| list.since == **since && !list.is_synced(self.id))
         };
         let known = view.layout.adopted.get(&self.id).copied().unwrap_or(0);
@@ -520,10 +520,10 @@ impl Node {
         // No answer came: they are due again.
         self.jobs.retain(|_, job| !job.is_given_up(io.queue.now()));
         let under_way = self.jobs.values().filter(|job| job.is_hint()).count();
-        let slots: BTreeSet<_> =
+        let partitions: BTreeSet<_> =
             self.hints.iter().map(|(to, place)| (*to, io.partition_of[usize::from(*place)])).collect();
-        if slots != self.marks.newest.missed {
-            self.note(io, Note::Missed(slots));
+        if partitions != self.marks.newest.missed {
+            self.note(io, Note::Missed(partitions));
         }
         let due: Vec<_> = self.hints.iter().copied().collect();
         for (to, place) in due.into_iter().take(HINTS_AT_ONCE.saturating_sub(under_way)) {

@@ -1,5 +1,5 @@
 //! What travels: questions and answers between nodes, and between devices and nodes. As in the product each question
-//! carries the slot's epoch and how far its sender's copy of the control state has come.
+//! carries the partition's epoch and how far its sender's copy of the control state has come.
 
 use std::sync::Arc;
 
@@ -44,15 +44,15 @@ pub enum Ask {
     Object(KeyId),
     /// Do this in my place.
     Forward(Box<Wanted>, Us),
-    /// A page of a slot's objects behind this place.
+    /// A page of a partition's objects behind this place.
     PageOfObjects(PartitionId, Option<KeyId>),
     /// A page of their fingerprints.
     PageOfDigests(PartitionId, Option<KeyId>),
     /// These objects.
     These(PartitionId, Vec<KeyId>),
-    /// What do you hold of these slots, each in the epoch that I know, of what I own too?
+    /// What do you hold of these partitions, each in the epoch that I know, of what I own too?
     Roots(Vec<(PartitionId, u64)>),
-    /// The leaves of a slot's tree, of what I own too.
+    /// The leaves of a partition's tree, of what I own too.
     Leaves(PartitionId),
     /// A page of the fingerprints in some leaves.
     PageOfLeaves(PartitionId, Leaves, Option<KeyId>),
@@ -107,7 +107,7 @@ pub enum Tell {
     Objects(Vec<(KeyId, Arc<Object>)>, bool),
     /// Fingerprints, and whether more follow.
     Digests(Vec<(KeyId, u64)>, bool),
-    /// What is held of slots, in the order asked for.
+    /// What is held of partitions, in the order asked for.
     Roots(Vec<Option<Root>>),
     /// A tree.
     Leaves(Tree),
@@ -126,13 +126,13 @@ pub enum Word {
         from: NodeId,
         /// Which of its jobs.
         job: u64,
-        /// The slot's epoch in its view.
+        /// The partition's epoch in its view.
         epoch: u64,
         /// How far its view has come.
         view: usize,
         /// Its steady clock.
         steady_ms: u64,
-        /// The slot's floor when it read what it sends; of one that asks for objects, its floor now.
+        /// The partition's floor when it read what it sends; of one that asks for objects, its floor now.
         floor: u64,
         /// What.
         ask: Ask,
@@ -147,7 +147,7 @@ pub enum Word {
         view: usize,
         /// Its steady clock.
         steady_ms: u64,
-        /// Its floor of the slot that was asked about, before it read what it tells.
+        /// Its floor of the partition that was asked about, before it read what it tells.
         floor: u64,
         /// The highest stamp of what was purged there, as far as it knows.
         purged: Option<Stamp>,

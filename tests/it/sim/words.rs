@@ -38,7 +38,7 @@ pub fn change(change: &Change) -> String {
         Change::Report { node, adopted, synced } => {
             let mut lists: Vec<_> = synced.iter().map(|(_, since)| since).collect();
             lists.dedup();
-            format!("n{node} has adopted {adopted} and is synced in {} slots, lists {lists:?}", synced.len())
+            format!("n{node} has adopted {adopted} and is synced in {} partitions, lists {lists:?}", synced.len())
         }
         other => format!("{other:?}"),
     }

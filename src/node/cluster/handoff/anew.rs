@@ -20,8 +20,8 @@ pub(super) async fn begin(node: &Node, view: &View, partition: PartitionId, floo
     if known >= floor {
         return Ok(());
     }
-    let (slot, me) = (view.slot(partition), node.who().node);
-    let buckets = view.state.buckets.values().filter(|bucket| slot.is_elsewhere(me, bucket.numbers));
+    let (assignment, me) = (view.assignment(partition), node.who().node);
+    let buckets = view.state.buckets.values().filter(|bucket| assignment.is_elsewhere(me, bucket.numbers));
     let (looker, buckets) = (node.clone(), buckets.map(|bucket| bucket.id).collect());
     let held = worker::block("looking what may be deleted", move || places_in(&looker, partition, &buckets)).await?;
     if !held.is_empty() {

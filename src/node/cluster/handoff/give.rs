@@ -1,7 +1,7 @@
 //! Serves pages of a partition to its new owner.
 //!
 //! A preference list is longer than most buckets' `n`, so the new owner may be within the first `n` for only some
-//! buckets. It gets only those (`Slot::gives`). Owning another bucket takes a transition, in which it asks again.
+//! buckets. It gets only those (`Assignment::gives`). Owning another bucket takes a transition, in which it asks again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -23,10 +23,10 @@ pub(in crate::node) struct Walk {
 }
 
 impl Node {
-    /// Whether this node may be a source of a slot: it is synced itself, and its adoption is durable.
+    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
     pub(in crate::node) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.0.cluster.marks.read(|marks| marks.adopted);
-        view.slot(partition).may_give(self.who().node, adopted)
+        view.assignment(partition).may_give(self.who().node, adopted)
     }
 
     /// A page of the objects that a node is to have, or of their digests.
@@ -46,8 +46,8 @@ impl Node {
             Some(Some(after)) => Some(after),
             None => None,
         };
-        let (me, slot) = (self.who().node, view.slot(partition));
-        let given = view.state.buckets.values().filter(|bucket| slot.gives(me, to, bucket.numbers));
+        let (me, assignment) = (self.who().node, view.assignment(partition));
+        let given = view.state.buckets.values().filter(|bucket| assignment.gives(me, to, bucket.numbers));
         let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
         let node = self.clone();
         let page = worker::block("reading a page of a partition", move || {
@@ -84,7 +84,7 @@ impl Node {
         Ok(Response::Digests { digests, more })
     }
 
-    /// Certain objects of a slot.
+    /// Certain objects of a partition.
     pub(in crate::node) fn these(&self, view: &View, partition: PartitionId, places: &[WireKey]) -> Response {
         if !self.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);

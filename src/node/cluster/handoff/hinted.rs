@@ -85,7 +85,7 @@ async fn tell_keys(node: &Node, to: NodeId, places: Vec<IndexKey>) -> (Delivery,
 pub(in crate::node) async fn send_key(node: &Node, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
     let view = node.view();
     let Some(known) = view.bucket(place.bucket()) else { return (Delivery::All, 0) };
-    if !view.slot(place.partition()).is_owner(to, known.numbers) {
+    if !view.assignment(place.partition()).is_owner(to, known.numbers) {
         return (Delivery::All, 0);
     }
     let (store, floor) = (&node.0.store, node.0.store.floor(place.partition()));

@@ -19,7 +19,7 @@ use crate::proto::kv::key::IndexKey;
 use crate::proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
 use crate::store::partition::{Pending, StoreError};
 
-/// A slot on its way here.
+/// A partition on its way here.
 pub(super) struct Pulling {
     /// From whom, and for which lists.
     pub(super) sources: Sources,
@@ -46,8 +46,14 @@ impl Turns {
 }
 
 impl Pulling {
-    /// Begins to merge a slot, once it is its turn; behind the pull before it, whose last page is on its way still.
-    pub(super) fn begin(slot: Slot, sources: Sources, turns: Arc<Turns>, here: Here, before: Option<Self>) -> Self {
+    /// Begins to merge a partition, once it is its turn; behind the pull before it, whose last page is on its way still.
+    pub(super) fn begin(
+        transfer: Transfer,
+        sources: Sources,
+        turns: Arc<Turns>,
+        here: Here,
+        before: Option<Self>,
+    ) -> Self {
         let (goes_on, until) = watch::channel(());
         let (wanted, before) = (sources.clone(), before.map(|before| before.task));
         let task = worker::spawn("merging a partition", async move {
@@ -57,7 +63,7 @@ impl Pulling {
                 None => Here::Nothing,
             };
             let here = if brought == Here::Nothing { here } else { brought };
-            slot.merge_in_turn(wanted, &turns, here, until).await
+            transfer.merge_in_turn(wanted, &turns, here, until).await
         });
         Self { sources, task, _goes_on: goes_on }
     }
@@ -72,7 +78,7 @@ impl Pulling {
 #[derive(Clone, Copy)]
 struct Read {
     steady_ms: u64,
-    /// Its floor of the slot.
+    /// Its floor of the partition.
     floor: u64,
 }
 
@@ -82,19 +88,19 @@ impl Read {
     }
 }
 
-/// The slot, as this view sees it.
-pub(in crate::node) struct Slot {
+/// Brings objects of one partition from other nodes, under one view.
+pub(in crate::node) struct Transfer {
     node: Node,
     view: Arc<View>,
     partition: PartitionId,
 }
 
-impl Slot {
+impl Transfer {
     pub(in crate::node) fn new(node: &Node, view: &Arc<View>, partition: PartitionId) -> Self {
         Self { node: node.clone(), view: Arc::clone(view), partition }
     }
 
-    /// Merges the slot from enough of its owners, then notes that it is synced. Begun anew when the slot changes: what was
+    /// Merges the partition from enough of its owners, then notes that it is synced. Begun anew when the partition changes: what was
     /// brought then is not brought again. Ends early with the sender of `until`.
     async fn merge_in_turn(
         mut self,
@@ -104,7 +110,7 @@ impl Slot {
         mut until: watch::Receiver<()>,
     ) -> Here {
         let (me, from) = (self.node.who().node, self.node.nearest(sources.from()));
-        let is_source = self.view.slot(self.partition).now.is_synced(me);
+        let is_source = self.view.assignment(self.partition).now.is_synced(me);
         let mut pull = Pull::new(me, from, if is_source { Here::All } else { here });
         let (mut turn, mut paused) = (None, turns.paused.subscribe());
         while !sources.enough(pull.merged()) {
@@ -131,7 +137,7 @@ impl Slot {
                 Some(effect) => self.perform(&mut pull, effect, &until).await,
                 None => {
                     if pull.rests() {
-                        // Too few of its sources are there: nobody waits for them but this slot.
+                        // Too few of its sources are there: nobody waits for them but this partition.
                         turn = None;
                     }
                     let rest = pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS);
@@ -230,7 +236,7 @@ impl Slot {
         }
     }
 
-    /// None at once where nothing came back from it a moment ago: each slot would wait for it anew.
+    /// None at once where nothing came back from it a moment ago: each partition would wait for it anew.
     async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
         if self.node.is_silent(from) {
             return None;

@@ -18,14 +18,14 @@ use crate::proto::message::{Response, Why, WireKey};
 pub(super) type Page = (Vec<(IndexKey, u64)>, Option<IndexKey>);
 
 impl Node {
-    pub(in crate::node) fn tell_roots(&self, view: &View, to: NodeId, slots: &[(PartitionId, u64)]) -> Response {
-        if slots.len() > PARTITIONS {
+    pub(in crate::node) fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+        if partitions.len() > PARTITIONS {
             return Response::Refused(Why::NotYet);
         }
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
-            self.root(view, to, *partition).filter(|_| view.slot(*partition).epoch == *epoch)
+            self.root(view, to, *partition).filter(|_| view.assignment(*partition).epoch == *epoch)
         };
-        Response::Roots(slots.iter().map(root).collect())
+        Response::Roots(partitions.iter().map(root).collect())
     }
 
     pub(in crate::node) async fn tell_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {

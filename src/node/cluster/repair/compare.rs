@@ -12,7 +12,7 @@ use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use crate::node::Node;
 use crate::node::cluster::handoff::hinted::{Delivery, send_key};
-use crate::node::cluster::handoff::pull::Slot;
+use crate::node::cluster::handoff::pull::Transfer;
 use crate::node::cluster::repair::{count, note};
 use crate::node::cluster::view::{Lane, NotAnswered, View, now_ms};
 use crate::proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Pair};
@@ -26,7 +26,7 @@ const TRIES: usize = 3;
 /// A comparison under way.
 pub(super) struct Comparing {
     node: Node,
-    /// As long as the slot's epoch is that of this view, the other one answers.
+    /// As long as the partition's epoch is that of this view, the other one answers.
     view: Arc<View>,
     other: NodeId,
     partition: PartitionId,
@@ -159,10 +159,10 @@ impl Comparing {
         let here = |place: &IndexKey| self.node.0.store.newest(place).ok().flatten().map(|here| here.fingerprint());
         // Nobody ends it but the node's own end.
         let (_goes_on, until) = watch::channel(());
-        let (slot, mut changed) = (Slot::new(&self.node, &self.view, self.partition), 0);
+        let (transfer, mut changed) = (Transfer::new(&self.node, &self.view, self.partition), 0);
         for some in places.chunks(HANDOFF_PAGE_OBJECTS) {
             let before: Vec<_> = some.iter().map(here).collect();
-            let bytes = slot.fetch(self.other, some, &until).await?;
+            let bytes = transfer.fetch(self.other, some, &until).await?;
             let now = some.iter().zip(before).filter(|(place, before)| here(place) != *before).count();
             count(&counts.brought, now);
             counts.bytes.fetch_add(bytes, Ordering::Relaxed);

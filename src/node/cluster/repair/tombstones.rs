@@ -61,13 +61,13 @@ impl Node {
         surveys.get(&partition).and_then(|survey| survey.tombstones_from_ms).is_some_and(|from| from <= now)
     }
 
-    /// Whether the slot is one in which tombstones may go: at rest, all owners have all of it, and this node knows that
+    /// Whether the partition is one in which tombstones may go: at rest, all owners have all of it, and this node knows that
     /// durably.
     fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
-        let slot = view.slot(partition);
+        let assignment = view.assignment(partition);
         let adopted = self.0.cluster.marks.read(|marks| marks.adopted);
-        let synced = slot.now.owners.iter().all(|owner| slot.now.is_synced(*owner));
-        self.is_serving() && slot.next.is_none() && synced && adopted >= slot.epoch
+        let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
+        self.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
     }
 
     /// Lets some tombstones of a partition go, where this node is the one to begin and everybody is there.
@@ -76,7 +76,7 @@ impl Node {
         let members: BTreeSet<NodeId> =
             view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some()).collect();
         let live = self.live();
-        let begins = view.slot(partition).now.owners.first() == Some(&me);
+        let begins = view.assignment(partition).now.owners.first() == Some(&me);
         if !begins || !self.is_at_rest(&view, partition) || !members.iter().all(|node| live.contains(node)) {
             return;
         }
@@ -182,8 +182,8 @@ impl Node {
 
     /// Tombstones of a partition that may go as far as this node is concerned, some of them; with the highest stamp in them.
     async fn tombstones(&self, view: &View, partition: PartitionId) -> Result<(Tombstones, Option<Stamp>), NodeError> {
-        let (slot, me, node) = (view.slot(partition), self.who().node, self.clone());
-        let mine = view.state.buckets.values().filter(|bucket| slot.is_owner(me, bucket.numbers));
+        let (assignment, me, node) = (view.assignment(partition), self.who().node, self.clone());
+        let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
         let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
         worker::block("looking for tombstones", move || {
             node.wait_for_all_of_it()?;
@@ -228,14 +228,14 @@ impl Node {
         if !self.is_at_rest(view, partition) || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
             return Response::Refused(Why::NotYet);
         }
-        let (slot, me) = (view.slot(partition), self.who().node);
+        let (assignment, me) = (view.assignment(partition), self.who().node);
         let mut owned = Vec::with_capacity(tombstones.len());
         for (place, print) in tombstones {
             let Some(place) = place.get().filter(|place| place.partition() == partition) else {
                 return Response::Refused(Why::NotYet);
             };
             let known = view.bucket(place.bucket());
-            owned.push((place, print, known.is_some_and(|known| slot.is_owner(me, known.numbers))));
+            owned.push((place, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
         }
         let node = self.clone();
         let looked = worker::block("looking at tombstones", move || {

@@ -115,7 +115,7 @@ impl Node {
     pub(in crate::node) fn surveyed_bytes(&self) -> Option<u64> {
         let (view, me) = (self.view(), self.who().node);
         let surveys = self.0.cluster.repair.surveys.lock();
-        let mut mine = view.state.layout.slots().filter(|(_, slot)| slot.now.owners.contains(&me));
+        let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         mine.try_fold(0, |bytes, (id, _)| Some(bytes + surveys.get(&id)?.bytes))
     }
 
@@ -148,14 +148,14 @@ impl Node {
         let standings: Vec<_> =
             repair.ledger.lock().standings().map(|(partition, other, at)| (partition, other, *at)).collect();
         let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);
-        let mine = view.state.layout.slots().filter(|(_, slot)| slot.now.owners.contains(&me));
+        let mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         let surveys = repair.surveys.lock();
-        mine.map(|(id, slot)| {
+        mine.map(|(id, assignment)| {
             let survey = surveys.get(&id);
             let others = standings.iter().filter(|(partition, ..)| *partition == id);
             PartitionConvergence {
                 id,
-                owners: slot.now.owners.clone(),
+                owners: assignment.now.owners.clone(),
                 root: survey.map(|survey| in_hex(survey.sum_of(|_| true))),
                 settled: survey.is_some_and(|survey| survey.as_of >= self.0.store.changed(id)),
                 keys: survey.map_or(0, |survey| survey.keys),

@@ -55,7 +55,7 @@ fn of_voters(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) 
 fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
     let Margin { left, cause } = margin(state, there)?;
     let Cause { partition, owners, need, .. } = cause;
-    let owners_of_it = &state.layout.slot(partition).read_from().owners;
+    let owners_of_it = &state.layout.assignment(partition).read_from().owners;
     let missing: Vec<NodeId> = owners_of_it.iter().filter(|owner| !there.contains(owner)).copied().collect();
     // The middle of a sentence, or its beginning.
     let (lead, some, the) = match missing.as_slice() {

@@ -92,7 +92,8 @@ impl Node {
         let mut others: Vec<NodeId> = state.members.keys().copied().filter(|node| *node != me).collect();
         others.retain(|node| state.member(*node).is_some());
         // After this one, around the ring of numbers; who has no part in the layout comes last.
-        let owns = |node: NodeId| state.layout.slots().any(|(_, slot)| slot.now.owners.contains(&node));
+        let owns =
+            |node: NodeId| state.layout.assignments().any(|(_, assignment)| assignment.now.owners.contains(&node));
         others.sort_by_key(|node| (!owns(*node), zone(*node) == own, *node < me, *node));
         others
     }

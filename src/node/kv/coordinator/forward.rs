@@ -41,7 +41,7 @@ impl Node {
     async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
         let place = &wanted.place;
         let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
-        let owners = self.nearest(view.slot(place.partition()).write_owners(known.numbers).collect());
+        let owners = self.nearest(view.assignment(place.partition()).write_owners(known.numbers).collect());
         let forwarding = self.begin_forward();
         let core = Forward::new(owners, now_ms(), wanted.deadline_ms);
         Run { node: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }

@@ -65,8 +65,8 @@ impl Node {
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
         let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
-        let slot = view.slot(place.partition());
-        for owner in self.nearest(rule(slot.reads(known.numbers)).owners) {
+        let assignment = view.assignment(place.partition());
+        for owner in self.nearest(rule(assignment.reads(known.numbers)).owners) {
             if owner == self.who().node {
                 match self.0.store.read(place) {
                     Ok(found) if self.is_serving() => return Ok(found),
@@ -100,7 +100,7 @@ struct Run {
     deadline_ms: u64,
     known: Known,
     view: Arc<View>,
-    /// The slot's floor before anybody was asked.
+    /// The partition's floor before anybody was asked.
     floor: u64,
     core: Read,
     /// All owners were asked and the client still waits: whoever answers now is among the fastest.
@@ -119,14 +119,14 @@ fn core_of(
     deadline_ms: u64,
 ) -> Option<(Known, Fanout, Read)> {
     let known = view.bucket(place.bucket())?;
-    let slot = view.slot(place.partition());
-    let mut read = rule(slot.reads(known.numbers));
+    let assignment = view.assignment(place.partition());
+    let mut read = rule(assignment.reads(known.numbers));
     let now_ms = now_ms();
     let fanout = node.0.read_sampler.lock().choose(node.who().node, &mut read.owners, now_ms);
     read.owners = node.nearest(read.owners);
     let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
     read.need = read.need.max(more);
-    let settle = slot.settles(known.numbers).map(rule).collect();
+    let settle = assignment.settles(known.numbers).map(rule).collect();
     Some((known, fanout, Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms)))
 }
 
@@ -241,7 +241,7 @@ impl Run {
 
     fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
         let (now, partition) = (self.node.view(), self.place.partition());
-        let input = if now.slot(partition).epoch != self.view.slot(partition).epoch {
+        let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
             read::Input::Stale
         } else if self.node.is_serving() {
             // A damaged object is not served; others have it.
@@ -255,7 +255,7 @@ impl Run {
     fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
         let merged = self.node.0.store.merge(&self.place, object, self.known.kind, self.floor);
         let (node, partition) = (self.node.clone(), self.place.partition());
-        let epoch = self.view.slot(partition).epoch;
+        let epoch = self.view.assignment(partition).epoch;
         self.waits.push(Box::pin(async move {
             let durable = match merged {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
@@ -263,9 +263,9 @@ impl Run {
                 Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, node.view().index),
                 Err(_) => false,
             };
-            // As for any other owner: what came too late for the slot's new owners does not count.
+            // As for any other owner: what came too late for the partition's new owners does not count.
             let now = node.view();
-            if now.slot(partition).epoch != epoch {
+            if now.assignment(partition).epoch != epoch {
                 return OwnerAnswer::Stale(me, now.index);
             }
             OwnerAnswer::Owner(me, if durable { read::Input::Held { round } } else { read::Input::Refused })

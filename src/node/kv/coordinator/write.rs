@@ -253,7 +253,7 @@ impl Run {
 
     /// The one whose rules are counted.
     fn epoch(&self) -> u64 {
-        self.view.slot(self.wanted.place.partition()).epoch
+        self.view.assignment(self.wanted.place.partition()).epoch
     }
 
     /// Performs the core's effects, and passes on those that wait for something.
@@ -361,7 +361,7 @@ impl Run {
 
     /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
     pub(super) fn refresh(&mut self, node: &Node, view: &Arc<View>) {
-        if view.slot(self.wanted.place.partition()).epoch != self.epoch()
+        if view.assignment(self.wanted.place.partition()).epoch != self.epoch()
             && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
         {
             self.view = Arc::clone(view);

@@ -59,7 +59,7 @@ impl RowWrite {
             Self::Alone { stored, pending, epoch, wanted } => {
                 pending.durable_blocking()?;
                 // Nodes that became owners before it was durable need it too.
-                if node.view().slot(wanted.place.partition()).epoch != epoch {
+                if node.view().assignment(wanted.place.partition()).epoch != epoch {
                     node.write_row_in_task(wanted, None).durable_blocking(node)?;
                 }
                 Ok(stored)
@@ -106,8 +106,8 @@ impl Node {
             op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
         };
         let view = self.view();
-        let slot = view.slot(place.partition());
-        if !self.is_alone(slot) {
+        let assignment = view.assignment(place.partition());
+        if !self.is_alone(assignment) {
             return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
         }
         let now_ms = time::wall_ms();
@@ -124,7 +124,7 @@ impl Node {
             }
         })?;
         let stored = answer?;
-        let (epoch, wanted) = (slot.epoch, WriteRequest::new(place, update, None));
+        let (epoch, wanted) = (assignment.epoch, WriteRequest::new(place, update, None));
         Ok(pending.map_or(RowWrite::Stored(stored), |pending| RowWrite::Alone { stored, pending, epoch, wanted }))
     }
 

@@ -146,7 +146,7 @@ impl Here {
             // Read again: what was met may have changed since, and only so many bytes are wanted at a time.
             match self.node.0.store.read(&brief.place) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.place, object.as_ref().clone())),
-                // Given up: the slot has moved, which is noticed behind this.
+                // Given up: the partition has moved, which is noticed behind this.
                 Ok(None) => {}
                 Err(why) => {
                     self.lose(at, why);
@@ -223,9 +223,9 @@ fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// Whether one of these slots has changed since that version of the layout: what was read meanwhile may be a part.
+/// Whether one of these partitions has changed since that version of the layout: what was read meanwhile may be a part.
 pub(super) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
-    partitions.iter().any(|partition| view.slot(partition).epoch > version)
+    partitions.iter().any(|partition| view.assignment(partition).epoch > version)
 }
 
 impl Node {
@@ -241,7 +241,7 @@ impl Node {
         }
         let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
         let me = self.who().node;
-        let foreign = |partition: &PartitionId| !view.slot(*partition).reads(known.numbers).owners.contains(&me);
+        let foreign = |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
         let without: Partitions = partitions.iter().filter(foreign).collect();
         if !without.is_empty() {
             return Response::Rows { rows: Vec::new(), more: false, without };

@@ -144,9 +144,9 @@ impl Walk {
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
         let (view, me) = (self.node.view(), self.node.who().node);
         let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
-        let slots = view.state.layout.slots();
+        let partitions = view.state.layout.assignments();
         let rules: Vec<(PartitionId, Quorum)> =
-            slots.map(|(partition, slot)| (partition, rule(slot.reads(known.numbers)))).collect();
+            partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
         let plan = match rows::plan(&rules, &self.classes(&rules), &self.without) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),

@@ -45,9 +45,9 @@ pub fn claim(nodes: &BTreeMap<NodeId, Candidate>, before: &[&[NodeId]]) -> Vec<V
     let zone = |candidate: &Candidate| zones.iter().position(|zone| *zone == candidate.zone).unwrap_or_default();
     let members = nodes.iter().map(|(_, node)| Member { zone: zone(node), weight: node.weight.into() }).collect();
     let place = |node: &NodeId| nodes.binary_search_by_key(node, |(id, _)| *id).ok();
-    let before = (0..PARTITIONS).map(|slot| {
+    let before = (0..PARTITIONS).map(|assignment| {
         // A node that left keeps its place in the order, so that those behind it keep theirs.
-        before.get(slot).map_or_else(Vec::new, |list| list.iter().map(place).collect())
+        before.get(assignment).map_or_else(Vec::new, |list| list.iter().map(place).collect())
     });
     let claimed = Claim { shares: Shares::new(members), before: before.collect() }.lists();
     let id = |place: &usize| nodes.get(*place).map(|(id, _)| *id);
@@ -60,7 +60,7 @@ struct Claim {
     before: Vec<Vec<Option<usize>>>,
 }
 
-/// Owners of each slot so far.
+/// Owners of each partition so far.
 type Lists = Vec<Vec<usize>>;
 
 impl Claim {
@@ -69,9 +69,9 @@ impl Claim {
         let first = self.first(FIRST.min(nodes));
         let mut lists = self.in_order(&first);
         for len in lists.iter().map(Vec::len).max().unwrap_or_default()..nodes.min(REPLICAS_MAX.into()) {
-            let added = self.place(&lists, len + 1, &self.shares.of(len + 1), |slot, node| {
-                let stays = self.was_within(slot, len + 1, node);
-                let free = lists.get(slot).is_some_and(|list| !list.contains(&node));
+            let added = self.place(&lists, len + 1, &self.shares.of(len + 1), |assignment, node| {
+                let stays = self.was_within(assignment, len + 1, node);
+                let free = lists.get(assignment).is_some_and(|list| !list.contains(&node));
                 free.then_some(if stays { 0 } else { MOVED })
             });
             append(&mut lists, added);
@@ -82,7 +82,7 @@ impl Claim {
     /// The first places as sets.
     fn first(&self, len: usize) -> Lists {
         let empty = vec![Vec::new(); PARTITIONS];
-        let cost = |slot, node| Some(if self.was_within(slot, len, node) { 0 } else { MOVED });
+        let cost = |assignment, node| Some(if self.was_within(assignment, len, node) { 0 } else { MOVED });
         self.place(&empty, len, &self.shares.of(len), cost)
     }
 
@@ -97,9 +97,9 @@ impl Claim {
         }
         let mut lists: Lists = vec![Vec::new(); PARTITIONS];
         for len in 0..FIRST.min(nodes) {
-            let added = self.place(&lists, len + 1, &self.shares.within(len + 1, &held), |slot, node| {
-                let free = sets.get(slot)?.contains(&node) && !lists.get(slot)?.contains(&node);
-                let stays = self.before.get(slot)?.get(len) == Some(&Some(node));
+            let added = self.place(&lists, len + 1, &self.shares.within(len + 1, &held), |assignment, node| {
+                let free = sets.get(assignment)?.contains(&node) && !lists.get(assignment)?.contains(&node);
+                let stays = self.before.get(assignment)?.get(len) == Some(&Some(node));
                 free.then_some(if stays { 0 } else { MOVED })
             });
             append(&mut lists, added);
@@ -107,8 +107,8 @@ impl Claim {
         lists
     }
 
-    fn was_within(&self, slot: usize, len: usize, node: usize) -> bool {
-        self.before.get(slot).is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
+    fn was_within(&self, assignment: usize, len: usize, node: usize) -> bool {
+        self.before.get(assignment).is_some_and(|list| list.iter().take(len).any(|place| *place == Some(node)))
     }
 
     /// Fills all lists up to `len` places at the least cost; says what is added to each.
@@ -133,18 +133,18 @@ impl Claim {
             flow.edge(*vertex, sink, PARTITIONS, 3 * UNFAIR);
         }
         let mut memberships = Vec::new();
-        for (slot, list) in lists.iter().enumerate() {
+        for (assignment, list) in lists.iter().enumerate() {
             let vertex = flow.vertex();
             let wanted = flow.edge(source, vertex, len - list.len(), 0);
             let zones = self.shares.room(len, list);
-            // Each slot looks at the zones and nodes from another one on, or all would take the same ones together.
-            for (zone, room) in rotated(&zones, slot) {
+            // Each partition looks at the zones and nodes from another one on, or all would take the same ones together.
+            for (zone, room) in rotated(&zones, assignment) {
                 let inner = flow.vertex();
                 let enters = flow.edge(vertex, inner, *room, 0);
-                for (node, to) in rotated(&nodes, slot).filter(|(node, _)| self.shares.zone(*node) == zone) {
-                    let Some(cost) = cost(slot, node) else { continue };
+                for (node, to) in rotated(&nodes, assignment).filter(|(node, _)| self.shares.zone(*node) == zone) {
+                    let Some(cost) = cost(assignment, node) else { continue };
                     let membership = flow.edge(inner, *to, 1, cost);
-                    memberships.push((slot, node, membership));
+                    memberships.push((assignment, node, membership));
                     if let (0, Some(fair)) = (cost, fair.get(node)) {
                         flow.push(&[wanted, enters, membership, *fair]);
                     }
@@ -153,8 +153,8 @@ impl Claim {
         }
         flow.run(source, sink);
         let mut added = vec![Vec::new(); lists.len()];
-        for (slot, node, membership) in memberships {
-            if let (true, Some(added)) = (flow.is_full(membership), added.get_mut(slot)) {
+        for (assignment, node, membership) in memberships {
+            if let (true, Some(added)) = (flow.is_full(membership), added.get_mut(assignment)) {
                 added.push(node);
             }
         }

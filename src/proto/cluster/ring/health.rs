@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Layout, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Layout};
 use crate::proto::cluster::ring::numbers::{BucketNumbers, distinct};
 use crate::proto::cluster::ring::survives::{Part, counted};
 
@@ -32,22 +32,27 @@ pub struct PartitionHealth {
 #[must_use]
 pub fn standing(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());
-    let worst = |slot: &Slot, of: &[BucketNumbers]| of.iter().map(|&numbers| of_slot(slot, live, numbers)).max();
-    let stands =
-        |(partition, slot)| PartitionHealth { partition, strict: worst(slot, &strict), weak: worst(slot, &weak) };
-    layout.slots().map(stands).collect()
+    let worst = |assignment: &Assignment, of: &[BucketNumbers]| {
+        of.iter().map(|&numbers| of_partition(assignment, live, numbers)).max()
+    };
+    let stands = |(partition, assignment)| PartitionHealth {
+        partition,
+        strict: worst(assignment, &strict),
+        weak: worst(assignment, &weak),
+    };
+    layout.assignments().map(stands).collect()
 }
 
-fn of_slot(slot: &Slot, live: &BTreeSet<NodeId>, numbers: BucketNumbers) -> Health {
+fn of_partition(assignment: &Assignment, live: &BTreeSet<NodeId>, numbers: BucketNumbers) -> Health {
     let of_list = |list| {
-        let (there, need) = counted(list, Part::of(slot, list), live, numbers);
+        let (there, need) = counted(list, Part::of(assignment, list), live, numbers);
         match there.len() {
             there if there < need => Health::Lost,
             there if there < list.rule(numbers).owners.len() => Health::Below,
             _ => Health::Whole,
         }
     };
-    slot.lists().map(of_list).max().unwrap_or(Health::Whole)
+    assignment.lists().map(of_list).max().unwrap_or(Health::Whole)
 }
 
 #[cfg(test)]
@@ -69,8 +74,10 @@ mod tests {
         let plan = Plan { base: layout.planned, nodes: BTreeMap::from([1, 2, 3].map(candidate)), lists };
         layout.commit(plan, &[]).unwrap();
         for node in [1, 2, 3, 1, 2, 3] {
-            let synced: Vec<_> =
-                layout.slots().flat_map(|(p, slot)| slot.lists().map(move |list| (p, list.since))).collect();
+            let synced: Vec<_> = layout
+                .assignments()
+                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
+                .collect();
             let version = layout.version;
             layout.report(NodeId(node), version, &synced, &[]);
         }

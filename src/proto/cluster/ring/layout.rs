@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::cluster::ring::slots::Slots;
+use crate::proto::cluster::ring::per_partition::PerPartition;
 use crate::proto::mutant::Mutant;
 
 #[cfg(test)]
@@ -42,12 +42,12 @@ pub struct Layout {
     pub leaving: BTreeMap<NodeId, String>,
     /// The highest version that each node has journaled and synced: it refuses older epochs.
     pub adopted: BTreeMap<NodeId, u64>,
-    pub(super) slots: Slots<Slot>,
+    pub(super) assignments: PerPartition<Assignment>,
 }
 
 /// One partition's part of the layout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slot {
+pub struct Assignment {
     /// The version in which its rules last changed; every request for it carries this.
     pub epoch: u64,
     pub now: List,
@@ -166,7 +166,7 @@ impl List {
     }
 }
 
-impl Slot {
+impl Assignment {
     /// What a write needs, all of it: one quorum, or in a transition two. An owner in both counts in both.
     pub fn writes(&self, numbers: BucketNumbers) -> impl Iterator<Item = Quorum<'_>> {
         self.lists().map(move |list| list.writers(numbers))
@@ -197,7 +197,7 @@ impl Slot {
         now.iter().copied().chain(next.iter().copied().filter(move |node| !now.contains(node)))
     }
 
-    /// Whether this node stores the bucket's part of the slot, in either list; only then it mints, and only in the
+    /// Whether this node stores the bucket's part of the partition, in either list; only then it mints, and only in the
     /// present epoch.
     #[must_use]
     pub fn is_owner(&self, node: NodeId, numbers: BucketNumbers) -> bool {
@@ -211,13 +211,13 @@ impl Slot {
     }
 
     /// Whether what was asked in this epoch and is durable only now must not be counted by the epoch's rules: while it
-    /// became durable this node may have given the slot's new owners all that it had, and then this is not among it.
+    /// became durable this node may have given the partition's new owners all that it had, and then this is not among it.
     #[must_use]
     pub fn is_too_late(&self, epoch: u64) -> bool {
         self.is_over(epoch) && !Mutant::CountWhatCameTooLate.is_on()
     }
 
-    /// Whether a node that has durably adopted this version may be a source of the slot: it is synced itself, and
+    /// Whether a node that has durably adopted this version may be a source of the partition: it is synced itself, and
     /// refuses whatever is of an epoch before.
     #[must_use]
     pub fn may_give(&self, node: NodeId, adopted: u64) -> bool {
@@ -254,7 +254,7 @@ impl Default for Layout {
             nodes: BTreeMap::new(),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::new(),
-            slots: Slots::all(|| Slot { epoch: 0, now: List::new(0, Vec::new()), next: None }),
+            assignments: PerPartition::all(|| Assignment { epoch: 0, now: List::new(0, Vec::new()), next: None }),
         }
     }
 }
@@ -271,7 +271,7 @@ impl Layout {
             nodes: BTreeMap::from([(node, candidate)]),
             leaving: BTreeMap::new(),
             adopted: BTreeMap::from([(node, version)]),
-            slots: Slots::all(|| Slot { epoch: version, now: now.clone(), next: None }),
+            assignments: PerPartition::all(|| Assignment { epoch: version, now: now.clone(), next: None }),
         }
     }
 
@@ -284,16 +284,17 @@ impl Layout {
     /// All others that own a partition together with a node: they count its acks, and it theirs.
     #[must_use]
     pub fn shares_with(&self, node: NodeId) -> BTreeSet<NodeId> {
-        let its = self.slots().filter(|(_, slot)| slot.lists().any(|list| list.owners.contains(&node)));
-        let owners = its.flat_map(|(_, slot)| slot.lists()).flat_map(|list| list.owners.iter().copied());
+        let its =
+            self.assignments().filter(|(_, assignment)| assignment.lists().any(|list| list.owners.contains(&node)));
+        let owners = its.flat_map(|(_, assignment)| assignment.lists()).flat_map(|list| list.owners.iter().copied());
         owners.filter(|owner| *owner != node).collect()
     }
 
     /// Whether every partition of which a node is an owner has another one, who may have what this one lost.
     #[must_use]
     pub fn has_others(&self, node: NodeId) -> bool {
-        let alone = |slot: &Slot| slot.now.owners == [node];
-        !self.slots().any(|(_, slot)| alone(slot))
+        let alone = |assignment: &Assignment| assignment.now.owners == [node];
+        !self.assignments().any(|(_, assignment)| alone(assignment))
     }
 
     /// Whether it is known that a node has lost what it had ([`lost`](Self::lost)) and it has not come back; or it never
@@ -301,24 +302,24 @@ impl Layout {
     #[must_use]
     pub fn is_lost(&self, node: NodeId) -> bool {
         !self.adopted.contains_key(&node)
-            && !self.slots().flat_map(|(_, slot)| slot.lists()).any(|list| list.is_synced(node))
+            && !self.assignments().flat_map(|(_, assignment)| assignment.lists()).any(|list| list.is_synced(node))
     }
 
-    /// One partition's slot.
+    /// Who owns a partition.
     #[must_use]
-    pub fn slot(&self, partition: PartitionId) -> &Slot {
-        self.slots.at(partition)
+    pub fn assignment(&self, partition: PartitionId) -> &Assignment {
+        self.assignments.at(partition)
     }
 
     /// All of them, in order.
-    pub fn slots(&self) -> impl Iterator<Item = (PartitionId, &Slot)> {
-        self.slots.iter()
+    pub fn assignments(&self) -> impl Iterator<Item = (PartitionId, &Assignment)> {
+        self.assignments.iter()
     }
 
-    /// Whether no slot is in a transition.
+    /// Whether no partition is in a transition.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        self.slots().all(|(_, slot)| slot.next.is_none())
+        self.assignments().all(|(_, assignment)| assignment.next.is_none())
     }
 
     /// Whether a node may remove what it holds of a bucket in a partition: it is none of the bucket's owners, no
@@ -327,21 +328,25 @@ impl Layout {
     /// Per bucket, because a list is longer than most buckets' `n`: in a small cluster every node is in every list.
     #[must_use]
     pub fn may_forget(&self, node: NodeId, partition: PartitionId, numbers: BucketNumbers) -> bool {
-        let slot = self.slot(partition);
-        let owners = slot.now.rule(numbers).owners;
+        let assignment = self.assignment(partition);
+        let owners = assignment.now.rule(numbers).owners;
         if Mutant::ForgetBeforeTheReceiverIsDurable.is_on()
-            && let Some(next) = &slot.next
+            && let Some(next) = &assignment.next
             && !next.list.owners.contains(&node)
         {
             return true;
         }
-        slot.next.is_none() && !owners.contains(&node) && owners.iter().all(|&owner| slot.now.is_synced(owner))
+        assignment.next.is_none()
+            && !owners.contains(&node)
+            && owners.iter().all(|&owner| assignment.now.is_synced(owner))
     }
 
     /// Whether only a bucket's present numbers are in force, so that the old ones can be dropped.
     #[must_use]
     pub fn is_settled(&self, numbers: BucketNumbers) -> bool {
         let present = BucketNumbers::from(numbers.now);
-        self.slots().flat_map(|(_, slot)| slot.lists()).all(|list| list.rule(numbers) == list.rule(present))
+        self.assignments()
+            .flat_map(|(_, assignment)| assignment.lists())
+            .all(|list| list.rule(numbers) == list.rule(present))
     }
 }

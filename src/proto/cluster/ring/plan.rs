@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::proto::cluster::ring::claim::claim;
-use crate::proto::cluster::ring::layout::{Candidate, Layout, List, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout, List};
 use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers, distinct};
-use crate::proto::cluster::ring::slots::Slots;
+use crate::proto::cluster::ring::per_partition::PerPartition;
 use crate::proto::cluster::ring::survives::{Survives, survives};
 
 #[cfg(test)]
@@ -57,7 +57,8 @@ impl Plan {
     /// candidate has a weight its lists are empty, and no layout takes it.
     #[must_use]
     pub fn new(layout: &Layout, nodes: BTreeMap<NodeId, Candidate>) -> Self {
-        let before: Vec<_> = layout.slots().map(|(_, slot)| slot.target().owners.as_slice()).collect();
+        let before: Vec<_> =
+            layout.assignments().map(|(_, assignment)| assignment.target().owners.as_slice()).collect();
         let lists = claim(&nodes, &before);
         Self { base: layout.planned, nodes, lists }
     }
@@ -87,15 +88,16 @@ impl Plan {
     /// The layout when all is done.
     fn done(&self, layout: &Layout) -> Layout {
         let since = layout.version + 1;
-        let mut slots = Slots::all(|| Slot { epoch: since, now: List::new(since, Vec::new()), next: None });
-        for ((_, slot), owners) in slots.iter_mut().zip(&self.lists) {
-            slot.now.owners.clone_from(owners);
-            slot.now.synced.clone_from(owners);
-            slot.now.synced.sort_unstable();
+        let mut assignments =
+            PerPartition::all(|| Assignment { epoch: since, now: List::new(since, Vec::new()), next: None });
+        for ((_, assignment), owners) in assignments.iter_mut().zip(&self.lists) {
+            assignment.now.owners.clone_from(owners);
+            assignment.now.synced.clone_from(owners);
+            assignment.now.synced.sort_unstable();
         }
         let nodes = self.nodes.clone();
         let (leaving, adopted) = (BTreeMap::new(), BTreeMap::new());
-        Layout { version: since, planned: since, nodes, leaving, adopted, slots }
+        Layout { version: since, planned: since, nodes, leaving, adopted, assignments }
     }
 }
 
@@ -103,16 +105,16 @@ impl Layout {
     /// It when all that is under way is done.
     #[must_use]
     pub fn when_done(&self) -> Self {
-        let lists = self.slots().map(|(_, slot)| slot.target().owners.clone()).collect();
+        let lists = self.assignments().map(|(_, assignment)| assignment.target().owners.clone()).collect();
         Plan { base: self.planned, nodes: self.nodes.clone(), lists }.done(self)
     }
 }
 
-/// Slots before and after, in order.
+/// Partitions before and after, in order.
 fn pairs<'a>(before: &'a Layout, after: &'a Layout) -> impl Iterator<Item = (PartitionId, &'a List, &'a List)> {
     before
-        .slots()
-        .zip(after.slots())
+        .assignments()
+        .zip(after.assignments())
         .map(|((partition, before), (_, after))| (partition, before.read_from(), &after.now))
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use crate::base::id::NodeId;
-use crate::proto::cluster::ring::layout::{List, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, List};
 use crate::proto::cluster::ring::numbers::{BucketNumbers, distinct};
 
-/// What makes a node synced in one list of a slot.
+/// What makes a node synced in one list of a partition.
 ///
 /// Only what was merged from an owner while it was among these counts, and only for the same two lists: an owner merged
 /// for a list that was to come may have become synced in it only later.
@@ -16,7 +16,7 @@ pub struct Sources {
     pub since: u64,
     /// The list of those to merge.
     pub from_list: u64,
-    /// They must have adopted the slot's present epoch before they are asked.
+    /// They must have adopted the partition's present epoch before they are asked.
     pub epoch: u64,
     /// Each bucket's: so many of these. Those that are the same are there once.
     pub needs: Vec<Need>,
@@ -51,7 +51,7 @@ impl Sources {
     }
 }
 
-impl Slot {
+impl Assignment {
     /// What this node has to merge, per list in which it is not synced: none, one or two, the present list first. The
     /// node counts among those merged once it has adopted the epoch itself.
     ///

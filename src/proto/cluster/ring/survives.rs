@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Layout, List, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Layout, List};
 use crate::proto::cluster::ring::numbers::BucketNumbers;
 
 #[cfg(test)]
@@ -57,13 +57,13 @@ pub enum Part {
 }
 
 impl Part {
-    /// What a list of a slot is for.
-    pub(super) fn of(slot: &Slot, list: &List) -> Self {
-        if list.since == slot.read_from().since { Self::Read } else { Self::Written }
+    /// What a list of a partition is for.
+    pub(super) fn of(assignment: &Assignment, list: &List) -> Self {
+        if list.since == assignment.read_from().since { Self::Read } else { Self::Written }
     }
 }
 
-/// Counts over all slots.
+/// Counts over all partitions.
 #[must_use]
 pub fn survives(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Survives {
     let mut buckets = BTreeMap::new();
@@ -88,9 +88,9 @@ impl Margins {
 }
 
 fn least_of_bucket(layout: &Layout, live: &BTreeSet<NodeId>, numbers: BucketNumbers, bucket: usize) -> Option<Margins> {
-    let of_slot = |(partition, slot): (PartitionId, &Slot)| {
+    let of_partition = |(partition, assignment): (PartitionId, &Assignment)| {
         let of_list = |list: &List| {
-            let part = Part::of(slot, list);
+            let part = Part::of(assignment, list);
             let (owners, need) = counted(list, part, live, numbers);
             let cause = Cause { partition, bucket, list: part, owners: owners.len(), need };
             let zones = zones_left(layout, &owners, need);
@@ -99,9 +99,9 @@ fn least_of_bucket(layout: &Layout, live: &BTreeSet<NodeId>, numbers: BucketNumb
                 zones: Margin { left: zones, cause },
             }
         };
-        slot.lists().map(of_list).reduce(Margins::least)
+        assignment.lists().map(of_list).reduce(Margins::least)
     };
-    layout.slots().filter_map(of_slot).reduce(Margins::least)
+    layout.assignments().filter_map(of_partition).reduce(Margins::least)
 }
 
 /// The owners that count, and how many of them it takes.

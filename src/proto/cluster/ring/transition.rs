@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::{PARTITIONS, REPLICAS_MAX};
-use crate::proto::cluster::ring::layout::{Layout, List, Next, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Layout, List, Next};
 use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers, Old, distinct};
 use crate::proto::cluster::ring::plan::Plan;
 
@@ -39,8 +39,8 @@ pub enum Refused {
 }
 
 impl Layout {
-    /// Begins a plan. Only slots whose rule changes for some bucket get a transition; a target that is not read yet is
-    /// replaced, and a slot that is to stay as it was is at rest again.
+    /// Begins a plan. Only partitions whose rule changes for some bucket get a transition; a target that is not read yet is
+    /// replaced, and a partition that is to stay as it was is at rest again.
     ///
     /// # Errors
     /// [`Refused`], with the layout as before.
@@ -48,11 +48,11 @@ impl Layout {
         self.check(&plan)?;
         let numbers = distinct(numbers);
         let version = self.version + 1;
-        let mut slots = self.slots.clone();
-        for ((partition, slot), owners) in slots.iter_mut().zip(plan.lists) {
-            slot.aim(owners, version, &numbers).map_err(|Reading| Refused::Busy(partition))?;
+        let mut assignments = self.assignments.clone();
+        for ((partition, assignment), owners) in assignments.iter_mut().zip(plan.lists) {
+            assignment.aim(owners, version, &numbers).map_err(|Reading| Refused::Busy(partition))?;
         }
-        self.slots = slots;
+        self.assignments = assignments;
         self.version = version;
         self.planned = version;
         let before = std::mem::replace(&mut self.nodes, plan.nodes);
@@ -89,15 +89,15 @@ impl Layout {
         if self.is_settled(changing) {
             return Ok(to.into());
         }
-        let mut slots = self.slots.clone();
-        for (partition, slot) in slots.iter_mut() {
+        let mut assignments = self.assignments.clone();
+        for (partition, assignment) in assignments.iter_mut() {
             let present = BucketNumbers::from(to);
-            if slot.lists().any(|list| list.rule(changing) != list.rule(present)) {
-                let owners = slot.target().owners.clone();
-                slot.begin(owners, version).map_err(|Reading| Refused::Busy(partition))?;
+            if assignment.lists().any(|list| list.rule(changing) != list.rule(present)) {
+                let owners = assignment.target().owners.clone();
+                assignment.begin(owners, version).map_err(|Reading| Refused::Busy(partition))?;
             }
         }
-        self.slots = slots;
+        self.assignments = assignments;
         self.version = version;
         self.planned = version;
         Ok(changing)
@@ -106,7 +106,7 @@ impl Layout {
     /// Takes what a node says of itself: the version that it has adopted, and the lists (by partition and
     /// [`since`](List::since)) in which it is synced now. Moves phases on where that suffices; says whether one did.
     ///
-    /// Of a slot whose epoch it does not know yet it is not believed: it may have lost since what it speaks of. It says
+    /// Of a partition whose epoch it does not know yet it is not believed: it may have lost since what it speaks of. It says
     /// so again once it does.
     pub fn report(
         &mut self,
@@ -121,9 +121,9 @@ impl Layout {
         let known = self.adopted.entry(node).or_default();
         *known = adopted.max(*known);
         for &(partition, since) in synced {
-            let slot = self.slots.at_mut(partition);
-            if slot.epoch <= adopted {
-                slot.synced(node, since);
+            let assignment = self.assignments.at_mut(partition);
+            if assignment.epoch <= adopted {
+                assignment.synced(node, since);
             }
         }
         self.advance(numbers)
@@ -139,9 +139,9 @@ impl Layout {
         let numbers = distinct(numbers);
         let version = self.version + 1;
         let mut moved = false;
-        for (_, slot) in self.slots.iter_mut() {
+        for (_, assignment) in self.assignments.iter_mut() {
             let adopted = |node: NodeId, epoch| self.adopted.get(&node).is_some_and(|adopted| *adopted >= epoch);
-            moved |= slot.advance(version, &numbers, adopted);
+            moved |= assignment.advance(version, &numbers, adopted);
         }
         if moved {
             self.version = version;
@@ -152,22 +152,25 @@ impl Layout {
 
     /// Forgets who is gone: no candidate, and in no list any more.
     fn tidy(&mut self) {
-        let listed: BTreeSet<NodeId> =
-            self.slots().flat_map(|(_, slot)| slot.lists()).flat_map(|list| list.owners.iter().copied()).collect();
+        let listed: BTreeSet<NodeId> = self
+            .assignments()
+            .flat_map(|(_, assignment)| assignment.lists())
+            .flat_map(|list| list.owners.iter().copied())
+            .collect();
         self.leaving.retain(|node, _| listed.contains(node) && !self.nodes.contains_key(node));
         self.adopted.retain(|node, _| self.nodes.contains_key(node) || self.leaving.contains_key(node));
     }
 
     /// A node has lost what it had acked, or cannot tell: it counts for nothing until it has merged what
-    /// [`refill`](Slot::refill) says and reports it. The epochs of its slots rise, so that nobody counts an ack from
+    /// [`refill`](Partition::refill) says and reports it. The epochs of its partitions rise, so that nobody counts an ack from
     /// before towards a write that those it merges get only later.
     pub fn lost(&mut self, node: NodeId) {
         self.version += 1;
         self.adopted.remove(&node);
-        for (_, slot) in self.slots.iter_mut() {
-            if slot.lists().any(|list| list.owners.contains(&node)) {
-                slot.epoch = self.version;
-                slot.unsync(node);
+        for (_, assignment) in self.assignments.iter_mut() {
+            if assignment.lists().any(|list| list.owners.contains(&node)) {
+                assignment.epoch = self.version;
+                assignment.unsync(node);
             }
         }
     }
@@ -177,24 +180,24 @@ impl Layout {
     pub fn outrun(&mut self, by: u64) {
         self.version = self.version.saturating_add(by);
         self.planned = self.version;
-        for (_, slot) in self.slots.iter_mut() {
-            slot.epoch = self.version;
+        for (_, assignment) in self.assignments.iter_mut() {
+            assignment.epoch = self.version;
         }
     }
 
-    /// Goes on without nodes that are gone for ever (`--accept-loss`). They count for nothing any more; in slots that
+    /// Goes on without nodes that are gone for ever (`--accept-loss`). They count for nothing any more; in partitions that
     /// cannot go on so, they are struck from the present list, and the next one takes over what all the others hold. Where
-    /// none of the present list is left, those of the next take their place. Returns these slots: acked writes may be
+    /// none of the present list is left, those of the next take their place. Returns these partitions: acked writes may be
     /// missing in them.
     ///
-    /// A slot where all of both lists are gone stays as it is: it needs another plan first.
+    /// A partition where all of both lists are gone stays as it is: it needs another plan first.
     pub fn force(&mut self, gone: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionId> {
         let version = self.version + 1;
         let rules = distinct(numbers);
         let mut forced = Vec::new();
-        for (partition, slot) in self.slots.iter_mut() {
-            gone.iter().for_each(|node| slot.unsync(*node));
-            if slot.is_stuck(gone, &rules) && slot.strike(gone, version, &rules) {
+        for (partition, assignment) in self.assignments.iter_mut() {
+            gone.iter().for_each(|node| assignment.unsync(*node));
+            if assignment.is_stuck(gone, &rules) && assignment.strike(gone, version, &rules) {
                 forced.push(partition);
             }
         }
@@ -208,10 +211,10 @@ impl Layout {
     }
 }
 
-/// The slot reads its next list already.
+/// The partition reads its next list already.
 struct Reading;
 
-impl Slot {
+impl Assignment {
     fn aim(&mut self, owners: Vec<NodeId>, version: u64, numbers: &[BucketNumbers]) -> Result<(), Reading> {
         if self.target().owners == owners {
             return Ok(());
@@ -313,7 +316,7 @@ impl Slot {
     }
 }
 
-impl Slot {
+impl Assignment {
     /// All of both lists are gone: reads ask nobody, so that another plan can replace the next list. Says whether they
     /// did ask somebody.
     fn make_room(&mut self, version: u64) -> bool {

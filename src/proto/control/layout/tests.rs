@@ -39,7 +39,10 @@ pub(in crate::proto::control) fn finish(state: &mut State) {
         let before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
-            let lists = state.layout.slots().flat_map(|(p, slot)| slot.lists().map(move |list| (p, list.since)));
+            let lists = state
+                .layout
+                .assignments()
+                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
             let synced: Vec<(PartitionId, u64)> = lists.collect();
             let adopted = state.layout.version;
             let _removed: Result<_, _> = change(state, Change::Report { node, adopted, synced });
@@ -66,7 +69,13 @@ fn states(state: &State) -> Vec<(u64, MemberState)> {
 }
 
 fn owners(state: &State) -> BTreeSet<u64> {
-    state.layout.slots().flat_map(|(_, slot)| slot.lists()).flat_map(|list| &list.owners).map(|node| node.0).collect()
+    state
+        .layout
+        .assignments()
+        .flat_map(|(_, assignment)| assignment.lists())
+        .flat_map(|list| &list.owners)
+        .map(|node| node.0)
+        .collect()
 }
 
 use MemberState::{Joining, Leaving, Member, Removed};
@@ -173,10 +182,15 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
     let mut state = begun();
     let (old, new) = (NodeId(1), join(&mut state));
     change(&mut state, gone(Part::Replace { old, new })).unwrap();
-    let synced = state.layout.slots().map(|(p, slot)| (p, slot.target().since)).collect();
+    let synced = state.layout.assignments().map(|(p, assignment)| (p, assignment.target().since)).collect();
     let adopted = state.layout.version;
     change(&mut state, Change::Report { node: new, adopted, synced }).unwrap();
-    assert!(state.layout.slots().all(|(_, slot)| slot.next.as_ref().is_some_and(|next| next.reads.is_some())));
+    assert!(
+        state
+            .layout
+            .assignments()
+            .all(|(_, assignment)| assignment.next.as_ref().is_some_and(|next| next.reads.is_some()))
+    );
     let third = join(&mut state);
     for node in [old, new] {
         change(&mut state, gone(Part::Remove { node, accept_loss: true })).unwrap();
@@ -188,7 +202,8 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
 #[test]
 fn a_replacement_takes_the_same_places() {
     let mut state = grown();
-    let before: Vec<Vec<NodeId>> = state.layout.slots().map(|(_, slot)| slot.now.owners.clone()).collect();
+    let before: Vec<Vec<NodeId>> =
+        state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect();
     // Or the newcomer would own some of it as soon as it is in, and be no replacement.
     let mut joined = state.clone();
     let (old, new) = (NodeId(2), join(&mut joined));
@@ -201,7 +216,7 @@ fn a_replacement_takes_the_same_places() {
     finish(&mut state);
     let put = |node: &NodeId| if *node == old { new } else { *node };
     let after: Vec<Vec<NodeId>> = before.iter().map(|list| list.iter().map(put).collect()).collect();
-    assert!(state.layout.slots().zip(after).all(|((_, slot), list)| slot.now.owners == list));
+    assert!(state.layout.assignments().zip(after).all(|((_, assignment), list)| assignment.now.owners == list));
     assert_eq!(states(&state)[1], (2, Removed));
 }
 
@@ -218,14 +233,15 @@ fn join_in_place_of(state: &mut State, old: NodeId) -> NodeId {
 #[test]
 fn who_is_invited_in_anothers_place_takes_it_and_no_other() {
     let mut state = grown();
-    let before: Vec<Vec<NodeId>> = state.layout.slots().map(|(_, slot)| slot.now.owners.clone()).collect();
+    let before: Vec<Vec<NodeId>> =
+        state.layout.assignments().map(|(_, assignment)| assignment.now.owners.clone()).collect();
     let old = NodeId(2);
     let new = join_in_place_of(&mut state, old);
     assert_eq!((states(&state)[1].1, state.members[&new].replaces), (Leaving, None));
     finish(&mut state);
     let put = |node: &NodeId| if *node == old { new } else { *node };
     let after: Vec<Vec<NodeId>> = before.iter().map(|list| list.iter().map(put).collect()).collect();
-    assert!(state.layout.slots().zip(after).all(|((_, slot), list)| slot.now.owners == list));
+    assert!(state.layout.assignments().zip(after).all(|((_, assignment), list)| assignment.now.owners == list));
     assert_eq!((states(&state)[1], states(&state)[3]), ((2, Removed), (new.0, Member)));
 }
 
@@ -248,7 +264,11 @@ fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
     let mut state = grown();
     let fourth = join(&mut state);
     // Far enough that the lists which reads ask cannot be changed any more.
-    let synced = state.layout.slots().flat_map(|(p, slot)| slot.lists().map(move |list| (p, list.since))).collect();
+    let synced = state
+        .layout
+        .assignments()
+        .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
+        .collect();
     let adopted = state.layout.version;
     change(&mut state, Change::Report { node: fourth, adopted, synced }).unwrap();
     assert!(!state.layout.is_at_rest());
@@ -325,7 +345,7 @@ fn the_lists_that_a_log_leads_to_are_the_same_for_ever() {
     }
     change(&mut state, gone(Part::Leave { node: NodeId(3) })).unwrap();
     finish(&mut state);
-    let lists: Vec<&Vec<NodeId>> = state.layout.slots().map(|(_, slot)| &slot.now.owners).collect();
+    let lists: Vec<&Vec<NodeId>> = state.layout.assignments().map(|(_, assignment)| &assignment.now.owners).collect();
     let digest = checksum::sha256_u64(&[&postcard::to_stdvec(&lists).unwrap()]);
     assert_eq!(format!("{digest:016x}"), "c2db87c4b66b2204");
 }
@@ -358,8 +378,8 @@ impl World {
 
     fn check(&self) {
         let state = &self.state;
-        for (_, slot) in state.layout.slots() {
-            for list in slot.lists() {
+        for (_, assignment) in state.layout.assignments() {
+            for list in assignment.lists() {
                 let owners: BTreeSet<_> = list.owners.iter().collect();
                 assert!(owners.len() == list.owners.len() && (1..=9).contains(&owners.len()), "{list:?}");
                 assert!(list.synced.is_sorted_by(|a, b| a < b) && list.synced.iter().all(|n| owners.contains(n)));
@@ -411,8 +431,8 @@ impl World {
                 return;
             }
             _ => {
-                let lists = self.state.layout.slots().filter(|(p, _)| b < 200 || p.0 & 3 == c & 3);
-                let lists = lists.flat_map(|(p, slot)| slot.lists().map(move |list| (p, list.since)));
+                let lists = self.state.layout.assignments().filter(|(p, _)| b < 200 || p.0 & 3 == c & 3);
+                let lists = lists.flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
                 let synced = lists.collect();
                 let adopted = self.state.layout.version.saturating_sub(u64::from(c / 128));
                 Change::Report { node, adopted, synced }

@@ -48,7 +48,7 @@ pub enum ReplyTo {
     Write {
         /// What is to be written.
         wanted: Box<Wanted>,
-        /// The slot's floor before it was read.
+        /// The partition's floor before it was read.
         floor: u64,
         /// Until when.
         deadline: Us,
@@ -98,19 +98,19 @@ pub enum Work {
         /// The key.
         place: KeyId,
     },
-    /// A question about a slot on its way.
+    /// A question about a partition on its way.
     Question {
         /// Which.
         partition: PartitionId,
         /// Its number there.
         question: u64,
     },
-    /// A question about many slots.
+    /// A question about many partitions.
     Roots {
         /// Who.
         other: NodeId,
         /// With their epochs.
-        slots: Vec<(PartitionId, u64)>,
+        partitions: Vec<(PartitionId, u64)>,
     },
     /// A question of a comparison.
     Compare {
@@ -123,7 +123,7 @@ pub enum Work {
     },
     /// A question about tombstones.
     Purge {
-        /// Of which slot.
+        /// Of which partition.
         partition: PartitionId,
     },
     /// Another owner is to merge what stands here.
@@ -144,7 +144,7 @@ pub struct Job {
     reply: ReplyTo,
     /// The epoch in which it asks.
     epoch: u64,
-    /// The slot's floor before it read what it sends.
+    /// The partition's floor before it read what it sends.
     floor: u64,
     /// How far an owner's view has come by which it is of an older epoch.
     ahead: usize,
@@ -202,17 +202,17 @@ impl Node {
     pub(super) fn write(&mut self, io: &mut Io, reply: ReplyTo, wanted: Wanted, budget: Option<Us>) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(wanted.place)]];
-        let slot = Self::slot(&view, io.partition_of[usize::from(wanted.place)]);
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
         let deadline = io.queue.now() + budget.unwrap_or(BUDGET);
-        let owns = slot.is_owner(self.id, bucket.numbers);
+        let owns = assignment.is_owner(self.id, bucket.numbers);
         match (&reply, owns) {
             (ReplyTo::Node { node, job }, true) => self.tell(io, *node, *job, Tell::Received),
             (ReplyTo::Node { node, job }, false) => return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner)),
             (ReplyTo::Client { .. } | ReplyTo::Write { .. } | ReplyTo::Nobody, true) => {}
             (ReplyTo::Client { .. } | ReplyTo::Write { .. } | ReplyTo::Nobody, false) => {
-                let owners = self.nearest(io, slot.write_owners(bucket.numbers).collect());
+                let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
                 let core = Forward::new(owners, io.now_ms(), deadline / 1000);
-                let epoch = slot.epoch;
+                let epoch = assignment.epoch;
                 let work = Work::Forward { core, wanted: Box::new(wanted), deadline };
                 let job = self.new_job(io, Job { reply, epoch, ..Job::new(work) });
                 return self.drive(io, job);
@@ -245,9 +245,9 @@ impl Node {
     ) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(wanted.place)]];
-        let slot = Self::slot(&view, io.partition_of[usize::from(wanted.place)]);
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
         let found = match found {
-            Ok(found) if slot.is_owner(self.id, bucket.numbers) => found,
+            Ok(found) if assignment.is_owner(self.id, bucket.numbers) => found,
             Ok(_) => return self.reply(io, &reply, Ended::Failed("no owner any more".to_owned())),
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
@@ -322,13 +322,13 @@ impl Node {
         };
         let record = if fresh { Record::Object(place, Arc::clone(&object)) } else { Record::Barrier };
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let slot = Self::slot(view, io.partition_of[usize::from(place)]);
+        let assignment = Self::assignment(view, io.partition_of[usize::from(place)]);
         let wins = (update.kind == Kind::Lww).then_some((stamp, dot));
-        let rules = slot.writes(bucket.numbers).map(rule).collect();
+        let rules = assignment.writes(bucket.numbers).map(rule).collect();
         let core = Write::new(self.id, rules, object, wins, io.now_ms(), deadline / 1000);
         let work =
             Work::Write { core: Box::new(core), place, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh };
-        let id = self.new_job(io, Job { reply, epoch: slot.epoch, floor, ..Job::new(work) });
+        let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         if fresh {
             self.count(io, wanted, mint);
         }
@@ -363,21 +363,21 @@ impl Node {
     fn begin_read(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, all: bool, deadline: Us) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let slot = Self::slot(&view, io.partition_of[usize::from(place)]);
-        let mut read = rule(slot.reads(bucket.numbers));
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
+        let mut read = rule(assignment.reads(bucket.numbers));
         read.owners = self.nearest(io, read.owners);
         if all {
             read.need = read.owners.len();
         }
-        let settle = slot.settles(bucket.numbers).map(rule).collect();
+        let settle = assignment.settles(bucket.numbers).map(rule).collect();
         let core = Read::new(bucket.kind, read, settle, io.fanout, io.now_ms(), deadline / 1000);
         let work = Work::Read { core: Box::new(core), place };
         let floor = self.floor(io.partition_of[usize::from(place)]);
-        let job = self.new_job(io, Job { reply, epoch: slot.epoch, floor, ..Job::new(work) });
+        let job = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         self.drive(io, job);
     }
 
-    /// The slot that a job pulls, if it does.
+    /// The partition that a job pulls, if it does.
     pub(super) fn pulled_by(&self, job: u64) -> Option<PartitionId> {
         match self.jobs.get(&job)?.work {
             Work::Question { partition, .. } => Some(partition),
@@ -391,7 +391,7 @@ impl Node {
             Some(Work::Question { partition, question }) => {
                 let (partition, question) = (*partition, *question);
                 self.jobs.remove(&job);
-                self.told_of_slot(io, question, partition, floor, tell);
+                self.told_of_partition(io, question, partition, floor, tell);
             }
             Some(Work::Hint { to, place }) => {
                 let (to, place) = (*to, *place);
@@ -404,7 +404,7 @@ impl Node {
             }
             Some(Work::Roots { .. } | Work::Compare { .. } | Work::Mend { .. } | Work::Purge { .. }) => {
                 match self.jobs.remove(&job).map(|job| job.work) {
-                    Some(Work::Roots { other, slots }) => self.told_roots(io, other, slots, tell),
+                    Some(Work::Roots { other, partitions }) => self.told_roots(io, other, partitions, tell),
                     Some(Work::Compare { other, partition, question }) => {
                         self.told_comparison(io, other, partition, question, (floor, tell));
                     }
@@ -556,8 +556,8 @@ impl Node {
         let old = self.disk.newest.objects[usize::from(place)].clone().unwrap_or_default();
         let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
         let (view, number) = (self.view(io), usize::from(place));
-        let owns =
-            Self::slot(&view, io.partition_of[number]).is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
+        let owns = Self::assignment(&view, io.partition_of[number])
+            .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
         if !owns || is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
             if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                 core.handle(self.id, write::Input::Refused, io.now_ms());
@@ -583,8 +583,8 @@ impl Node {
         let view = self.view(io);
         let stale = self.jobs.iter().filter_map(|(id, job)| match &job.work {
             Work::Write { place, .. } => {
-                let slot = Self::slot(&view, io.partition_of[usize::from(*place)]);
-                (slot.epoch != job.epoch).then_some((*id, *place))
+                let assignment = Self::assignment(&view, io.partition_of[usize::from(*place)]);
+                (assignment.epoch != job.epoch).then_some((*id, *place))
             }
             _ => None,
         });
@@ -598,14 +598,14 @@ impl Node {
     fn refresh_write(&mut self, io: &mut Io, id: u64, place: KeyId) {
         let view = self.view(io);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let slot = Self::slot(&view, io.partition_of[usize::from(place)]);
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
         let now_ms = io.now_ms();
         let again = self.object_again(io, id, place);
         if let Some(job) = self.jobs.get_mut(&id) {
-            job.epoch = slot.epoch;
+            job.epoch = assignment.epoch;
             // New owners know no floor of before: they get what was read in their epoch.
             if let (Work::Write { core, .. }, Some(object)) = (&mut job.work, again) {
-                core.restart(slot.writes(bucket.numbers).map(rule).collect(), object, now_ms);
+                core.restart(assignment.writes(bucket.numbers).map(rule).collect(), object, now_ms);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A node that becomes an owner: it merges its slots from the old ones; and one that is no owner any more forgets.
+//! A node that becomes an owner: it merges its partitions from the old ones; and one that is no owner any more forgets.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +15,24 @@ use crate::proto::kv::object::Object;
 use crate::proto::mutant::Mutant;
 use crate::wire::{Ask, Tell};
 
-/// A slot on its way here.
+/// A partition on its way here.
 #[derive(Debug)]
 pub struct Pulling {
     sources: Sources,
     pull: Pull<KeyId>,
 }
 
-/// The slots on their way.
+/// The partitions on their way.
 pub type Pulls = BTreeMap<PartitionId, Pulling>;
 
 impl Node {
-    /// Begins to merge the slots that this node is to own, and gives up those that it is not to own any more.
+    /// Begins to merge the partitions that this node is to own, and gives up those that it is not to own any more.
     pub(super) fn pull_slots(&mut self, io: &mut Io, view: &View) {
         let numbers = view.numbers();
-        for (partition, slot) in view.layout.slots() {
+        for (partition, assignment) in view.layout.assignments() {
             let done = self.marks.newest.synced.get(&partition).copied().unwrap_or(0);
-            let Some(sources) = slot.sources(self.id, &numbers).into_iter().find(|sources| sources.since > done) else {
+            let Some(sources) = assignment.sources(self.id, &numbers).into_iter().find(|sources| sources.since > done)
+            else {
                 self.pulls.remove(&partition);
                 continue;
             };
@@ -46,7 +47,7 @@ impl Node {
             }
             let from = self.nearest(io, sources.from());
             let here = match self.pulls.get(&partition) {
-                _ if slot.now.is_synced(self.id) => Here::All,
+                _ if assignment.now.is_synced(self.id) => Here::All,
                 Some(before) => before.pull.here(),
                 None => Here::Nothing,
             };
@@ -99,8 +100,15 @@ impl Node {
         true
     }
 
-    /// An answer to a question about a slot.
-    pub(super) fn told_of_slot(&mut self, io: &mut Io, question: u64, partition: PartitionId, floor: u64, tell: Tell) {
+    /// An answer to a question about a partition.
+    pub(super) fn told_of_partition(
+        &mut self,
+        io: &mut Io,
+        question: u64,
+        partition: PartitionId,
+        floor: u64,
+        tell: Tell,
+    ) {
         match tell {
             Tell::Objects(objects, more) => {
                 let (count, last) = (objects.len(), objects.last().map(|(place, _)| *place));
@@ -120,7 +128,7 @@ impl Node {
                 let differs = |(place, theirs): &(KeyId, u64)| mine(*place) != Some(*theirs);
                 let (differing, same): (Vec<_>, Vec<_>) = digests.iter().partition(|digest| differs(digest));
                 let differing = differing.into_iter().map(|(place, _)| place).collect();
-                // What is the same here may be on its way to the disk still; the slot counts as merged only behind it.
+                // What is the same here may be on its way to the disk still; the partition counts as merged only behind it.
                 let waits = same.iter().any(|(place, _)| !self.disk.is_durable(*place));
                 if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
                     let then = Then::Compared { partition, question, differing, last, more };
@@ -145,7 +153,7 @@ impl Node {
         self.pull_on(io, partition, |pull, now_ms| pull.digests(question, differing, last, more, now_ms));
     }
 
-    /// An object of a slot is stored.
+    /// An object of a partition is stored.
     pub(super) fn pulled(&mut self, io: &mut Io, partition: PartitionId, question: u64) {
         self.pull_on(io, partition, |pull, now_ms| pull.stored(question, now_ms));
     }
@@ -171,15 +179,15 @@ impl Node {
 
     /// An owner that was silent is told what it missed.
     pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, place: KeyId) {
-        let slot = Self::slot(view, io.partition_of[usize::from(place)]);
+        let assignment = Self::assignment(view, io.partition_of[usize::from(place)]);
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
         let object = self.disk.durable.objects[usize::from(place)].clone();
-        let owns = slot.is_owner(to, bucket.numbers);
+        let owns = assignment.is_owner(to, bucket.numbers);
         let Some(object) = object.filter(|_| owns) else {
             self.hints.remove(&(to, place));
             return;
         };
-        let (epoch, given_up_at) = (slot.epoch, io.queue.now() + BUDGET);
+        let (epoch, given_up_at) = (assignment.epoch, io.queue.now() + BUDGET);
         let mut hint = Job::new(Work::Hint { to, place });
         hint.given_up_at = given_up_at;
         let job = self.new_job(io, hint);

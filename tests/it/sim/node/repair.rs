@@ -73,26 +73,26 @@ impl Node {
             let asked = |number: &usize| {
                 exchange::asks(me, other, io.partition_of[*number]) && self.shares(io, view, other, *number)
             };
-            let mut slots: Vec<_> = (0..io.partition_of.len())
+            let mut partitions: Vec<_> = (0..io.partition_of.len())
                 .filter(asked)
-                .map(|number| (io.partition_of[number], Self::slot(view, io.partition_of[number]).epoch))
+                .map(|number| (io.partition_of[number], Self::assignment(view, io.partition_of[number]).epoch))
                 .collect();
-            if slots.is_empty() {
+            if partitions.is_empty() {
                 continue;
             }
-            slots.sort_unstable();
-            slots.dedup();
-            let mut roots = Job::new(Work::Roots { other, slots: slots.clone() });
+            partitions.sort_unstable();
+            partitions.dedup();
+            let mut roots = Job::new(Work::Roots { other, partitions: partitions.clone() });
             roots.given_up_at = io.queue.now() + BUDGET;
             let job = self.new_job(io, roots);
-            self.ask(io, other, job, 0, Ask::Roots(slots));
+            self.ask(io, other, job, 0, Ask::Roots(partitions));
         }
     }
 
     /// Whether this node and another one both count for a key, and it is something of the same.
     fn shares(&self, io: &Io, view: &View, other: NodeId, number: usize) -> bool {
         let bucket = &view.buckets[io.bucket_of[number]];
-        Self::slot(view, io.partition_of[number]).shares(self.id, other, bucket.numbers)
+        Self::assignment(view, io.partition_of[number]).shares(self.id, other, bucket.numbers)
     }
 
     /// What this node and another one both hold of a partition: places with fingerprints.
@@ -127,7 +127,7 @@ impl Node {
 
     fn root(&self, io: &Io, other: NodeId, partition: PartitionId, epoch: u64) -> Option<Root> {
         let view = io.log.view(self.view);
-        if Self::slot(view, partition).epoch != epoch || !self.may_give(io, partition) {
+        if Self::assignment(view, partition).epoch != epoch || !self.may_give(io, partition) {
             return None;
         }
         let mut root = Root { sum: 0, settled: true };
@@ -149,9 +149,9 @@ impl Node {
     /// Answers what another owner wants to know for a comparison.
     pub(super) fn answer_comparison(&mut self, io: &mut Io, from: NodeId, job: u64, ask: Ask) {
         let tell = match ask {
-            Ask::Roots(slots) => {
-                Tell::Roots(slots.iter().map(|(partition, epoch)| self.root(io, from, *partition, *epoch)).collect())
-            }
+            Ask::Roots(partitions) => Tell::Roots(
+                partitions.iter().map(|(partition, epoch)| self.root(io, from, *partition, *epoch)).collect(),
+            ),
             Ask::Leaves(partition) if self.may_give(io, partition) => Tell::Leaves(self.tree(io, from, partition)),
             Ask::PageOfLeaves(partition, leaves, after) if self.may_give(io, partition) => {
                 let mut page = self.in_leaves(io, from, partition, leaves, after);
@@ -172,11 +172,11 @@ impl Node {
         self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint)
     }
 
-    /// What another owner holds of slots.
-    pub(super) fn told_roots(&mut self, io: &mut Io, other: NodeId, slots: Vec<(PartitionId, u64)>, tell: Tell) {
+    /// What another owner holds of partitions.
+    pub(super) fn told_roots(&mut self, io: &mut Io, other: NodeId, partitions: Vec<(PartitionId, u64)>, tell: Tell) {
         let Tell::Roots(roots) = tell else { return };
         let now_ms = io.now_ms();
-        for ((partition, epoch), theirs) in slots.into_iter().zip(roots) {
+        for ((partition, epoch), theirs) in partitions.into_iter().zip(roots) {
             let Some((mine, theirs)) = self.root(io, other, partition, epoch).zip(theirs) else { continue };
             if !self.repairs.ledger.roots(self.id, other, partition, (mine, theirs), now_ms) {
                 continue;

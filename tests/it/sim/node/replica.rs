@@ -12,7 +12,7 @@ use crate::proto::kv::object::{Object, Stamp, merge};
 use crate::proto::mutant::Mutant;
 use crate::wire::{Ask, Tell, Why};
 
-/// Objects in one page of a slot: few, so that a page is something that can fail in the middle.
+/// Objects in one page of a partition: few, so that a page is something that can fail in the middle.
 const PAGE: usize = 2;
 
 impl Node {
@@ -20,8 +20,8 @@ impl Node {
     pub(super) fn answer(&mut self, io: &mut Io, from: NodeId, job: u64, (epoch, floor): (u64, u64), ask: Ask) {
         let Some(partition) = partition_of(io, &ask) else { return self.answer_comparison(io, from, job, ask) };
         let view = self.view(io);
-        let slot = Self::slot(&view, partition);
-        if slot.is_over(epoch) {
+        let assignment = Self::assignment(&view, partition);
+        if assignment.is_over(epoch) {
             return self.tell(io, from, job, Tell::Refused(Why::Stale));
         }
         match ask {
@@ -127,8 +127,8 @@ impl Node {
 
     /// What was asked to be merged is durable.
     pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, place: KeyId, round: u32) {
-        // While it became durable this node may have given the slot's new owners all that it had.
-        if Self::slot(io.log.view(self.view), io.partition_of[usize::from(place)]).is_too_late(epoch) {
+        // While it became durable this node may have given the partition's new owners all that it had.
+        if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(place)]).is_too_late(epoch) {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
         }
         let top = self.top(io, place);
@@ -142,11 +142,11 @@ impl Node {
         object.and_then(|object| object.top())
     }
 
-    /// Whether this node may be a source of a slot: it is synced itself, and its adoption is durable.
+    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
     pub(super) fn may_give(&self, io: &Io, partition: PartitionId) -> bool {
         let view = io.log.view(self.view);
-        let slot = Self::slot(view, partition);
-        slot.may_give(self.id, self.marks.durable.adopted)
+        let assignment = Self::assignment(view, partition);
+        assignment.may_give(self.id, self.marks.durable.adopted)
     }
 
     fn page(&mut self, io: &mut Io, to: NodeId, job: u64, partition: PartitionId, after: Option<KeyId>, whole: bool) {
@@ -154,13 +154,13 @@ impl Node {
             return self.tell(io, to, job, Tell::Refused(Why::NotYet));
         }
         let view = self.view(io);
-        let (slot, mut found) = (Self::slot(&view, partition), Vec::new());
+        let (assignment, mut found) = (Self::assignment(&view, partition), Vec::new());
         for (number, object) in self.disk.durable.objects.iter().enumerate() {
             let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if let Some(object) = object
                 && io.partition_of[number] == partition
                 && after.is_none_or(|after| place > after)
-                && slot.gives(self.id, to, view.buckets[io.bucket_of[number]].numbers)
+                && assignment.gives(self.id, to, view.buckets[io.bucket_of[number]].numbers)
             {
                 found.push((place, Arc::clone(object)));
             }

@@ -78,9 +78,9 @@ impl Node {
     }
 
     fn may_purge(&self, view: &View, partition: PartitionId) -> bool {
-        let slot = Self::slot(view, partition);
-        let synced = slot.now.owners.iter().all(|owner| slot.now.is_synced(*owner));
-        slot.next.is_none() && synced && self.marks.durable.adopted >= slot.epoch
+        let assignment = Self::assignment(view, partition);
+        let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
+        assignment.next.is_none() && synced && self.marks.durable.adopted >= assignment.epoch
     }
 
     /// Looks after tombstones.
@@ -114,9 +114,9 @@ impl Node {
         for (number, partition) in io.partition_of.iter().enumerate() {
             let Some(object) = &self.disk.durable.objects[number] else { continue };
             let numbers = view.buckets[io.bucket_of[number]].numbers;
-            let slot = Self::slot(view, *partition);
-            if slot.now.owners.first() == Some(&self.id)
-                && slot.is_owner(self.id, numbers)
+            let assignment = Self::assignment(view, *partition);
+            if assignment.now.owners.first() == Some(&self.id)
+                && assignment.is_owner(self.id, numbers)
                 && self.is_tombstone(io, object)
             {
                 let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
@@ -154,7 +154,7 @@ impl Node {
     }
 
     fn ask_about_tombstones(&mut self, io: &mut Io, to: NodeId, partition: PartitionId, ask: Ask) {
-        let epoch = Self::slot(io.log.view(self.view), partition).epoch;
+        let epoch = Self::assignment(io.log.view(self.view), partition).epoch;
         let mut job = Job::new(Work::Purge { partition });
         job.given_up_at = io.queue.now() + BUDGET;
         let job = self.new_job(io, job);
@@ -226,7 +226,7 @@ impl Node {
         }
         let agrees = |(place, print): &(KeyId, u64)| {
             let numbers = view.buckets[io.bucket_of[usize::from(*place)]].numbers;
-            let owned = Self::slot(&view, partition).is_owner(self.id, numbers);
+            let owned = Self::assignment(&view, partition).is_owner(self.id, numbers);
             match &self.disk.newest.objects[usize::from(*place)] {
                 Some(object) if owned => {
                     object.fingerprint() == *print && self.disk.is_durable(*place) && self.is_tombstone(io, object)

@@ -1,7 +1,7 @@
 //! What anti-entropy is for: a node comes back without what it held of a partition, and does not know.
 //!
 //! Such a node breaks its word, and a cluster notices it by other means. Here only what nothing else needs goes: all other
-//! owners hold the same durably, no slot is in a transition, and none begins before it is back.
+//! owners hold the same durably, no partition is in a transition, and none begins before it is back.
 
 use crate::faults::Fault;
 use crate::io::{Event, host_of, node_of};
@@ -20,15 +20,15 @@ impl World {
     fn is_spare(&self, host: Host, number: usize) -> bool {
         let (id, view) = (node_of(host), self.io.log.last());
         let numbers = view.buckets[self.io.bucket_of[number]].numbers;
-        let slot = view.layout.slot(self.io.partition_of[number]);
-        let owners: Vec<_> = slot.write_owners(numbers).collect();
+        let assignment = view.layout.assignment(self.io.partition_of[number]);
+        let owners: Vec<_> = assignment.write_owners(numbers).collect();
         let print =
             |host: Host| self.nodes[host].disk.durable.objects[number].as_ref().map(|object| object.fingerprint());
         let mine = print(host);
         mine.is_some()
             && owners.len() > 1
             && owners.contains(&id)
-            && owners.iter().all(|owner| slot.now.is_synced(*owner) && print(host_of(*owner)) == mine)
+            && owners.iter().all(|owner| assignment.now.is_synced(*owner) && print(host_of(*owner)) == mine)
     }
 
     /// A process dies; of one partition, or one of its keys, its disk has nothing any more.

@@ -41,7 +41,7 @@ impl Shares {
         self.sizes.iter().map(|&size| (size.min(most.saturating_sub(1)), size.min(most))).collect()
     }
 
-    /// How many more owners each zone may have in a slot that is to have `len` owners and has these. The most is all that
+    /// How many more owners each zone may have in a partition that is to have `len` owners and has these. The most is all that
     /// has to be watched: place by place zones fill up level by level, and of three places that are taken at once two
     /// zones that may have two each have at least one.
     pub(super) fn room(&self, len: usize, owners: &[usize]) -> Vec<usize> {
@@ -104,9 +104,9 @@ mod tests {
     fn seats_follow_weights_within_what_one_node_and_one_zone_can_have() {
         assert_eq!(shares(&[(0, 1), (0, 1), (0, 1), (0, 1), (0, 2)]).of(3), [128, 128, 128, 128, 256]);
         assert_eq!(shares(&[(0, 9), (0, 1), (0, 1), (0, 1)]).of(3), [256, 171, 171, 170]);
-        // Three zones: each has one owner of every slot, whatever it weighs.
+        // Three zones: each has one owner of every partition, whatever it weighs.
         assert_eq!(shares(&[(0, 1), (1, 1), (2, 1), (2, 3)]).of(3), [256, 256, 64, 192]);
-        // Two: one of them has two owners of a slot, at least one each.
+        // Two: one of them has two owners of a partition, at least one each.
         assert_eq!(shares(&[(0, 1), (1, 9), (1, 9), (1, 9)]).of(3), [256, 171, 171, 170]);
         assert_eq!(shares(&[(0, 1), (0, 1), (1, 1), (1, 1)]).of(3), [192, 192, 192, 192]);
     }

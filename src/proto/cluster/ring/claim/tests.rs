@@ -158,8 +158,8 @@ proptest! {
         assert_apart(&to, &after);
         prop_assert_eq!(&again(&to, &before), &after);
         // Half of them to begin with: a change that was stopped.
-        let half: Lists = before.iter().zip(&after).enumerate().map(|(slot, (old, new))| {
-            if slot % 2 == 0 { old.clone() } else { new.clone() }
+        let half: Lists = before.iter().zip(&after).enumerate().map(|(assignment, (old, new))| {
+            if assignment % 2 == 0 { old.clone() } else { new.clone() }
         }).collect();
         assert_apart(&to, &again(&to, &half));
     }

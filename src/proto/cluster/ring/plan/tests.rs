@@ -21,7 +21,8 @@ fn first() -> Layout {
 fn finish(layout: &mut Layout, numbers: &[BucketNumbers]) {
     loop {
         let before = layout.clone();
-        let synced: Vec<_> = layout.slots().map(|(partition, slot)| (partition, slot.target().since)).collect();
+        let synced: Vec<_> =
+            layout.assignments().map(|(partition, assignment)| (partition, assignment.target().since)).collect();
         let nodes: Vec<_> = layout.nodes.keys().chain(layout.leaving.keys()).copied().collect();
         for node in nodes {
             layout.report(node, before.version, &synced, numbers);
@@ -51,17 +52,18 @@ fn what_is_shown_is_what_moves() {
     assert_eq!(plan.preview(&layout, &BTreeSet::new(), &five).moves.len(), PARTITIONS);
 
     layout.commit(plan.clone(), &three).unwrap();
-    let begun = layout.slots().filter(|(_, slot)| slot.next.is_some()).map(|(partition, _)| partition);
+    let begun =
+        layout.assignments().filter(|(_, assignment)| assignment.next.is_some()).map(|(partition, _)| partition);
     assert_eq!(begun.collect::<Vec<_>>(), preview.moves.iter().map(|(partition, _)| *partition).collect::<Vec<_>>());
     // What is under way is not begun anew.
     let same = Plan::new(&layout, candidates(&[1, 2, 3, 4]));
     assert_eq!(same.lists, plan.lists);
-    let epochs = |layout: &Layout| layout.slots().map(|(_, slot)| slot.epoch).collect::<Vec<_>>();
+    let epochs = |layout: &Layout| layout.assignments().map(|(_, assignment)| assignment.epoch).collect::<Vec<_>>();
     let before = epochs(&layout);
     layout.commit(same, &three).unwrap();
     assert_eq!(epochs(&layout), before);
     finish(&mut layout, &three);
-    assert!(layout.slots().zip(plan.lists).all(|((_, slot), list)| slot.now.owners == list));
+    assert!(layout.assignments().zip(plan.lists).all(|((_, assignment), list)| assignment.now.owners == list));
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn layout(owners: &[u64]) -> Layout {
     let mut synced = owners.to_vec();
     synced.sort_unstable();
     for partition in PartitionId::all() {
-        layout.slots.at_mut(partition).now = list(2, owners, &synced);
+        layout.assignments.at_mut(partition).now = list(2, owners, &synced);
     }
     layout
 }
@@ -67,7 +67,7 @@ fn the_dead_and_those_who_are_not_synced_do_not_count() {
     assert_eq!(left(strict(&six, &[2, 3, 4, 5, 6], &[])), (Some(0), Some(0)));
     let none = strict(&six, &[3, 4, 5, 6], &[]);
     assert_eq!((left(none), none.machines.cause.owners, none.machines.cause.need), ((None, None), 1, 2));
-    six.slots.at_mut(PartitionId(9)).now.synced = nodes(&[1, 3, 4, 5, 6]);
+    six.assignments.at_mut(PartitionId(9)).now.synced = nodes(&[1, 3, 4, 5, 6]);
     let cause = strict(&six, &ALL, &[]).machines.cause;
     assert_eq!((cause.partition, cause.bucket, cause.list), (PartitionId(9), 0, Part::Read));
 }
@@ -76,8 +76,8 @@ fn the_dead_and_those_who_are_not_synced_do_not_count() {
 fn both_lists_of_a_transition_count_and_the_cause_has_a_name() {
     let mut six = layout(&[1, 2, 3]);
     let buckets = [numbers(2, 2, 1), numbers(3, 2, 2), numbers(3, 2, 2)];
-    let slot = six.slots.at_mut(PartitionId(200));
-    slot.next = Some(Next { list: list(7, &[4, 5, 6], &[]), reads: None });
+    let assignment = six.assignments.at_mut(PartitionId(200));
+    assignment.next = Some(Next { list: list(7, &[4, 5, 6], &[]), reads: None });
     assert_eq!(
         left(strict(&six, &ALL, &buckets[1..])),
         (Some(1), Some(1)),
@@ -85,7 +85,7 @@ fn both_lists_of_a_transition_count_and_the_cause_has_a_name() {
     );
     let cause = strict(&six, &[1, 2, 3, 4, 5], &buckets[1..]).machines.cause;
     assert_eq!((cause.partition, cause.bucket, cause.list), (PartitionId(200), 0, Part::Written));
-    six.slots.at_mut(PartitionId(200)).next = Some(Next { list: list(7, &[4, 5, 6], &[4, 5]), reads: Some(8) });
+    six.assignments.at_mut(PartitionId(200)).next = Some(Next { list: list(7, &[4, 5, 6], &[4, 5]), reads: Some(8) });
     let least = strict(&six, &ALL, &buckets[1..]).machines;
     assert_eq!((least.left, least.cause.partition, least.cause.list), (Some(0), PartitionId(200), Part::Read));
     let least = strict(&six, &ALL, &buckets).machines;

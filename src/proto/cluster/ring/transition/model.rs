@@ -1,4 +1,4 @@
-//! Random histories of one slot against a model of its nodes: whatever plans, changes of numbers, stale coordinators,
+//! Random histories of one partition against a model of its nodes: whatever plans, changes of numbers, stale coordinators,
 //! late messages, losses and deaths there are, a read finds what was acked before it began. And when the trouble ends,
 //! every transition does.
 
@@ -10,7 +10,7 @@ use proptest::test_runner::Config;
 
 use crate::base::id::{NodeId, PartitionId};
 use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Candidate, Layout, Slot};
+use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout};
 use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
 use crate::proto::cluster::ring::plan::Plan;
 use crate::proto::cluster::ring::sources::Sources;
@@ -35,8 +35,8 @@ struct Control {
 }
 
 impl Control {
-    fn slot(&self) -> &Slot {
-        self.layout.slot(P)
+    fn assignment(&self) -> &Assignment {
+        self.layout.assignment(P)
     }
 }
 
@@ -133,8 +133,8 @@ impl World {
 
     /// Whether a node takes a request that was made with this knowledge; where it knows less, it learns it first.
     fn takes(&mut self, node: NodeId, knows: usize) -> bool {
-        let epoch = self.log[knows].slot().epoch;
-        let mine = self.log[self.nodes[&node].knows].slot().epoch;
+        let epoch = self.log[knows].assignment().epoch;
+        let mine = self.log[self.nodes[&node].knows].assignment().epoch;
         if self.gone.contains(&node) || self.nodes[&node].refills || mine > epoch {
             return false;
         }
@@ -157,7 +157,7 @@ impl World {
 
     fn write_owners(&self, write: usize) -> Vec<NodeId> {
         let Request { knows, bucket, .. } = self.writes[write];
-        self.log[knows].slot().write_owners(self.log[knows].buckets[bucket]).collect()
+        self.log[knows].assignment().write_owners(self.log[knows].buckets[bucket]).collect()
     }
 
     /// To one owner of one of the last writes.
@@ -174,7 +174,7 @@ impl World {
         answered.insert(to);
         let control = &self.log[knows];
         let reached = control
-            .slot()
+            .assignment()
             .writes(control.buckets[bucket])
             .all(|quorum| quorum.owners.iter().filter(|node| answered.contains(node)).count() >= quorum.need);
         if reached {
@@ -191,7 +191,7 @@ impl World {
     fn deliver_read(&mut self, pick: u8, owner: u8) {
         let Some(read) = usize::from(pick).checked_rem(self.reads.len()) else { return };
         let Request { knows, bucket, .. } = self.reads[read].0;
-        let quorum = self.log[knows].slot().reads(self.log[knows].buckets[bucket]);
+        let quorum = self.log[knows].assignment().reads(self.log[knows].buckets[bucket]);
         let (need, owners) = (quorum.need, quorum.owners.into_owned());
         let Some(at) = usize::from(owner).checked_rem(owners.len()) else { return };
         if !self.takes(owners[at], knows) {
@@ -209,7 +209,7 @@ impl World {
 
     fn sources(&self, node: NodeId) -> Vec<Sources> {
         let control = &self.log[self.nodes[&node].knows];
-        control.slot().sources(node, &control.buckets)
+        control.assignment().sources(node, &control.buckets)
     }
 
     /// One node merges another one, in one bucket after the other.
@@ -221,7 +221,7 @@ impl World {
         let wiped = self.nodes[&node].refills;
         let sources = if wiped {
             let control = &self.log[knows];
-            vec![control.slot().refill(node, &control.buckets)]
+            vec![control.assignment().refill(node, &control.buckets)]
         } else {
             self.sources(node)
         };
@@ -235,7 +235,8 @@ impl World {
             let giver = self.log[self.nodes[&other].knows].clone();
             // Of a bucket that it does not know yet it has only copies of others.
             let numbers = |bucket: usize| giver.buckets.get(bucket).copied();
-            let gives = |bucket: usize| numbers(bucket).is_some_and(|numbers| giver.slot().gives(other, node, numbers));
+            let gives =
+                |bucket: usize| numbers(bucket).is_some_and(|numbers| giver.assignment().gives(other, node, numbers));
             let node = self.nodes.get_mut(&node).unwrap();
             node.merged.entry((sources.since, sources.from_list)).or_default().insert(other);
             for (bucket, writes) in data.into_iter().filter(|(bucket, _)| gives(*bucket)) {
@@ -249,7 +250,7 @@ impl World {
         // With W = 1 no others are enough, unless the operator knows that nothing was lost: a bucket with such numbers came
         // later.
         let Control { layout, buckets } = &self.log[knows];
-        let mut all = buckets.iter().flat_map(|numbers| layout.slot(P).now.rule(*numbers).owners);
+        let mut all = buckets.iter().flat_map(|numbers| layout.assignment(P).now.rule(*numbers).owners);
         let accepted = wiped && all.all(|other| *other == node || merged.contains(other));
         if accepted || sources.enough(&merged) {
             let node = self.nodes.get_mut(&node).unwrap();
@@ -294,7 +295,7 @@ impl World {
     fn command(&mut self, apply: impl FnOnce(&mut Control)) {
         let mut control = self.newest().clone();
         apply(&mut control);
-        for list in control.slot().lists() {
+        for list in control.assignment().lists() {
             let owners: BTreeSet<_> = list.owners.iter().collect();
             assert!(owners.len() == list.owners.len() && (1..=9).contains(&owners.len()), "{list:?}");
             assert!(
@@ -367,8 +368,8 @@ impl World {
         }
         // What a bucket lets one owner ack alone, that one alone can lose, and nothing brings it back.
         let Control { layout, buckets } = self.newest();
-        let slot = layout.slot(P);
-        if buckets.iter().any(|numbers| slot.is_owner(id, *numbers) && !slot.is_elsewhere(id, *numbers)) {
+        let assignment = layout.assignment(P);
+        if buckets.iter().any(|numbers| assignment.is_owner(id, *numbers) && !assignment.is_elsewhere(id, *numbers)) {
             return;
         }
         self.command(|control| control.layout.lost(id));
@@ -398,12 +399,12 @@ impl World {
         for write in &mut self.writes {
             write.answered.retain(|node| !gone.contains(node));
         }
-        if self.newest().slot().next.is_none() {
+        if self.newest().assignment().next.is_none() {
             return; // Only the old list was in the way.
         }
         let mut held = BTreeSet::new();
         for bucket in 0..self.newest().buckets.len() {
-            for node in &self.newest().slot().now.owners {
+            for node in &self.newest().assignment().now.owners {
                 // An owner of before that is an owner again may not know it yet, and forget.
                 let Node { knows, data, .. } = &self.nodes[node];
                 let Control { layout, buckets } = &self.log[*knows];
@@ -434,11 +435,11 @@ impl World {
             }
         }
         let control = self.newest().clone();
-        assert!(control.layout.is_at_rest(), "{:?} without {:?}", control.slot(), self.gone);
-        assert_eq!((&control.slot().now.owners, &control.slot().now.synced), (&owners, &owners));
+        assert!(control.layout.is_at_rest(), "{:?} without {:?}", control.assignment(), self.gone);
+        assert_eq!((&control.assignment().now.owners, &control.assignment().now.synced), (&owners, &owners));
         for (bucket, numbers) in control.buckets.iter().enumerate() {
             let acked = self.acked.iter().filter(|write| self.writes[**write].bucket == bucket).count();
-            let quorum = control.slot().reads(*numbers);
+            let quorum = control.assignment().reads(*numbers);
             for skip in 0..=quorum.owners.len() - quorum.need {
                 let asked = quorum.owners.iter().skip(skip).take(quorum.need);
                 let found: BTreeSet<_> =

@@ -1,4 +1,4 @@
-//! [`Slots`] holds one value for each of the 256 partitions. Decoding rejects any other count.
+//! [`PerPartition`] holds one value for each of the 256 partitions. Decoding rejects any other count.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,24 +8,24 @@ use crate::base::limits::PARTITIONS;
 /// One `T` per partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<T>")]
-pub(super) struct Slots<T>(Vec<T>);
+pub(super) struct PerPartition<T>(Vec<T>);
 
 /// There are not 256 of them.
 #[derive(Debug, thiserror::Error)]
-#[error("a layout has {given} slots; it must have {PARTITIONS}")]
+#[error("a layout has {given} partitions; it must have {PARTITIONS}")]
 pub(super) struct WrongCount {
     given: usize,
 }
 
-impl<T> TryFrom<Vec<T>> for Slots<T> {
+impl<T> TryFrom<Vec<T>> for PerPartition<T> {
     type Error = WrongCount;
 
-    fn try_from(slots: Vec<T>) -> Result<Self, WrongCount> {
-        if slots.len() == PARTITIONS { Ok(Self(slots)) } else { Err(WrongCount { given: slots.len() }) }
+    fn try_from(partitions: Vec<T>) -> Result<Self, WrongCount> {
+        if partitions.len() == PARTITIONS { Ok(Self(partitions)) } else { Err(WrongCount { given: partitions.len() }) }
     }
 }
 
-impl<T> Slots<T> {
+impl<T> PerPartition<T> {
     pub(super) fn all(of: impl Fn() -> T) -> Self {
         Self(std::iter::repeat_with(of).take(PARTITIONS).collect())
     }
