@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use crate::allocator;
 use crate::base::exit::Exit;
 use crate::base::tasks::{Caught, Kind, Metered};
 use crate::base::{exit, tasks, time};
@@ -124,6 +125,8 @@ async fn blocked<T: Send + 'static>(
         let turn = counted.turn();
         let done = NAME.sync_scope(name, work);
         turn.over();
+        // Periodic jobs keep this thread alive, and with it the free pages of an earlier import.
+        allocator::join_give_back();
         done
     });
     done.await.unwrap_or_else(|error| Err(NodeError::Io { doing: name, source: std::io::Error::other(error) }))
