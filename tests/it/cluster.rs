@@ -444,23 +444,26 @@ async fn growing_to_three_nodes_takes_no_thread_for_each_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_outlasts_a_pause_of_both_other_owners_and_reaches_their_disks() {
+async fn an_import_outlasts_a_cut_from_both_other_owners_and_reaches_their_disks() {
     const ROWS: usize = 3_000;
     let cluster = Cluster::start(3).await;
     cluster.bucket("l", json!({ "kind": "lww" })).await;
     let client = cluster.client(0);
     assert_eq!(call(&client, "PUT", "/v1/kv/l/k0?w=3", &[], "old").await.status, 200);
     // Some rows are larger than a message of a batch.
-    let row = |n: usize| format!("k{n},{}\n", "x".repeat(if n.is_multiple_of(1000) { 200_000 } else { 20 }));
-    let csv = format!("id,text\n{}", (0..ROWS).map(row).collect::<String>());
-    (1..3).for_each(|node| cluster.signal(node, Signal::STOP));
-    let thaw = async {
+    let text = |n: usize| "x".repeat(if n.is_multiple_of(1000) { 200_000 } else { 20 });
+    let lines: String =
+        (0..ROWS).map(|n| json!({ "id": format!("k{n}"), "text": text(n) }).to_string() + "\n").collect();
+    cluster.cut("requests");
+    eventually("the cut", async || (call(&client, "PUT", "/v1/kv/l/k0", &[], "old").await.status != 200).then_some(()))
+        .await;
+    let mend = async {
         // The first try of each row ends after a second of silence.
         tokio::time::sleep(Duration::from_millis(1800)).await;
-        (1..3).for_each(|node| cluster.signal(node, Signal::CONT));
+        cluster.cut("");
     };
-    let import = call(&client, "POST", "/v1/buckets/l/import?key=id", &[("content-type", "text/csv")], csv);
-    let (imported, ()) = tokio::join!(import, thaw);
+    let import = call(&client, "POST", "/v1/buckets/l/import?key=id&format=ndjson", &[], lines);
+    let (imported, ()) = tokio::join!(import, mend);
     assert_eq!((imported.status, &imported.json()["stored"]), (200, &json!(ROWS)), "{imported:?}");
     cluster.signal(0, Signal::KILL);
     let rows = eventually("an export by the two others", async || {
