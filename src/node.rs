@@ -49,7 +49,7 @@ use crate::node::kv::admission::Permits;
 use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
-use crate::node::kv::coordinator::batch::Batcher;
+use crate::node::kv::coordinator::batcher::Batcher;
 use crate::node::kv::requests::OpIds;
 use crate::node::settings::{ReloadRequest, Settings};
 use crate::node::tasks::Dispatchers;
@@ -114,7 +114,7 @@ struct Inner {
     started: Instant,
     data_dir: std::path::PathBuf,
     answered: Answered,
-    batcher: Batcher,
+    batcher: Batcher<kv::coordinator::write::Run>,
     read_sampler: Mutex<Sampler>,
     backups: Backups,
     updates: Updates,

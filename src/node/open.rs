@@ -49,7 +49,7 @@ use crate::node::kv::admission::Permits;
 use crate::node::kv::backup::keeper::Backups;
 use crate::node::kv::catch_ups::CatchUps;
 use crate::node::kv::coordinator::answered::Answered;
-use crate::node::kv::coordinator::batch::Batcher;
+use crate::node::kv::coordinator::batcher::Batcher;
 use crate::node::kv::requests::OpIds;
 use crate::node::tasks::Dispatchers;
 use crate::node::update::{UpdateOptions, Updates};

@@ -13,7 +13,8 @@ use crate::proto::kv::quorum::Quorum;
 use crate::proto::message::{Ended, Failure};
 
 pub(in crate::node) mod answered;
-pub(in crate::node) mod batch;
+mod batch;
+pub(in crate::node) mod batcher;
 pub(in crate::node) mod forward;
 pub(in crate::node) mod read;
 mod timer;

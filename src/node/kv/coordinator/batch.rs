@@ -1,16 +1,13 @@
 //! Drives the writes that begin at the same moment as one batch: one task, one timer, and one message to each owner. Each write
 //! keeps its own quorum core, and its client gets the answer as soon as that core has it.
 
-use std::sync::Arc;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES, WRITE_BATCH_WAIT_MAX, WRITE_BATCHES_AT_ONCE};
+use crate::base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES};
 use crate::base::time;
 use crate::node::cluster::view::{Lane, Waiting, now_ms};
+use crate::node::kv::coordinator::batcher::Turn;
 use crate::node::kv::coordinator::timer::Timer;
 use crate::node::kv::coordinator::write::{Event, Run, Step};
 use crate::node::{Node, worker};
@@ -18,38 +15,15 @@ use crate::proto::kv::quorum::Owners;
 use crate::proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
 use crate::store::partition::Pending;
 
-/// The writes that wait for the next batch.
-pub(in crate::node) struct Batcher {
-    next: Mutex<Vec<Run>>,
-    /// A batch holds a permit until its clients have their answers. The next one grows meanwhile.
-    turns: Arc<Semaphore>,
-}
-
-impl Default for Batcher {
-    fn default() -> Self {
-        Self { next: Mutex::default(), turns: Arc::new(Semaphore::new(WRITE_BATCHES_AT_ONCE)) }
-    }
-}
-
 impl Node {
     /// Drives a write to its end, also past its answer and when its client has gone.
     pub(super) fn replicate(&self, run: Run) {
-        let mut next = self.0.batcher.next.lock();
-        next.push(run);
-        let is_first = next.len() == 1;
-        drop(next);
-        if is_first {
-            worker::spawn("write", self.clone().run_batch());
-        }
-    }
-
-    async fn run_batch(self) {
-        let turn = Arc::clone(&self.0.batcher.turns).acquire_owned();
-        let turn = tokio::time::timeout(WRITE_BATCH_WAIT_MAX, turn).await.ok().and_then(Result::ok);
-        // Requests that have arrived already join in.
-        tokio::task::yield_now().await;
-        let writes = std::mem::take(&mut *self.0.batcher.next.lock());
-        Batch { node: self, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+        let Some(claim) = self.0.batcher.push(run) else { return };
+        let node = self.clone();
+        worker::spawn("write", async move {
+            let (writes, turn) = claim.start().await;
+            Batch { node, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+        });
     }
 }
 
@@ -72,7 +46,7 @@ struct Message {
 }
 
 impl Batch {
-    async fn run(mut self, mut turn: Option<OwnedSemaphorePermit>) {
+    async fn run(mut self, mut turn: Turn) {
         let (mut moved, mut timer) = (self.node.moved(), Timer::default());
         let mut events = Vec::new();
         self.perform();

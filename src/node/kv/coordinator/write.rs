@@ -169,7 +169,7 @@ pub(super) enum Event {
 }
 
 /// One write under way.
-pub(super) struct Run {
+pub(in crate::node) struct Run {
     wanted: WriteRequest,
     core: Write,
     /// The view whose rules are counted: what is asked speaks of its epoch.
