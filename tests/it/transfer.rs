@@ -227,7 +227,8 @@ async fn a_row_without_an_end_is_refused_before_it_fills_memory() {
     let node = start(&dir).await;
     let owner = node.owner();
     let before = peak_mib(&node).await;
-    let endless = "x".repeat(5 << 20);
+    // Buffers and pages of the program take about 20 MiB for a row of any size. One that was kept whole would show above that.
+    let endless = "x".repeat(48 << 20);
     let quoted = import(&owner, "b", "format=csv", format!("id,x\n1,one\n2,\"{endless}")).await;
     let header = import(&owner, "c", "format=csv", endless.clone()).await;
     for (refused, at) in [(&quoted, "line 3"), (&header, "line 1")] {
@@ -238,7 +239,7 @@ async fn a_row_without_an_end_is_refused_before_it_fills_memory() {
     let report = import(&owner, "b", "format=ndjson&key=id", lines).await.json();
     assert_eq!((counts(&report), &report["errors"][0]["line"]), ([3, 2, 0, 1], &json!(2)), "it costs only itself");
     let peak = peak_mib(&node).await;
-    assert!(peak < before + 24, "grew from {before} to {peak} MiB");
+    assert!(peak < before + 40, "grew from {before} to {peak} MiB");
     assert_eq!(import(&owner, "b", "format=csv", "id,x\n4,four\n").await.status, 200);
 }
 
