@@ -10,7 +10,7 @@ use httparse::EMPTY_HEADER;
 
 /// How one begins.
 const BEGINS: [&[u8]; 3] = [b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/"];
-const HEAD_ENDS: &[u8; 4] = b"\r\n\r\n";
+const HEAD_ENDS: u32 = u32::from_be_bytes(*b"\r\n\r\n");
 /// Fields of a head: more than devices send.
 const FIELDS_MAX: usize = 24;
 
@@ -19,7 +19,7 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
     if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
         return None;
     }
-    let head_bytes = came.array_windows().position(|four| four == HEAD_ENDS)? + HEAD_ENDS.len();
+    let head_bytes = head_bytes(came)?;
     let head = Bytes::copy_from_slice(came.get(..head_bytes)?);
     let (mut request, body_bytes) = read(&head)?;
     let body = came.get(head_bytes..)?.get(..body_bytes)?;
@@ -30,13 +30,26 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
     Some(request)
 }
 
+/// The length of the head. `None` if it has not ended, or has a bare line feed, which the parser would take for a line end.
+fn head_bytes(came: &[u8]) -> Option<usize> {
+    let (mut last_four, mut rest) = (0_u32, came);
+    while let [byte, after @ ..] = rest {
+        (last_four, rest) = (last_four << 8 | u32::from(*byte), after);
+        if last_four == HEAD_ENDS {
+            return Some(came.len() - rest.len());
+        }
+        if *byte == b'\n' && last_four & 0xffff != HEAD_ENDS & 0xffff {
+            return None;
+        }
+    }
+    None
+}
+
 /// A head, and how long the body behind it is.
 fn read(head: &Bytes) -> Option<(Request, usize)> {
-    // The parser would take a bare line feed for a line end.
-    let is_strict = head.iter().zip(head.iter().skip(1)).all(|(before, byte)| *byte != b'\n' || *before == b'\r');
     let mut fields = [EMPTY_HEADER; FIELDS_MAX];
     let mut parsed = httparse::Request::new(&mut fields);
-    if !is_strict || !parsed.parse(head).ok()?.is_complete() || parsed.version != Some(1) {
+    if !parsed.parse(head).ok()?.is_complete() || parsed.version != Some(1) {
         return None;
     }
     let mut request = Request::new(Body::empty());
