@@ -156,7 +156,9 @@ impl World {
                 let checked = self.io.reference.read_ends(now, doing.place, began, found.as_deref());
                 self.io.trace(|| format!("c{client} found k{} {}", doing.place, words::object(found.as_deref())));
                 self.io.check(checked);
-                if found.is_some() && self.io.purged_at.get(&doing.place).is_some_and(|at| now < at + REMOVAL_TIME) {
+                if found.as_ref().is_some_and(|object| object.live(0).next().is_none())
+                    && self.io.purged_at.get(&doing.place).is_some_and(|at| now < at + REMOVAL_TIME)
+                {
                     self.disturbed_at = self.disturbed_at.max(now);
                 }
                 self.clients[client].seen[doing.place] = found.map(|object| object.context.clone());
