@@ -20,8 +20,9 @@ pub const IMPORT_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 pub const IMPORT_COLUMNS_MAX: usize = 1024;
 /// Bytes of their names together: the header is control state, which every node holds whole in memory.
 pub const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of rows that an import starts before it waits for the older half of them.
-pub const IMPORT_BYTES_IN_FLIGHT: usize = 4 * 1024 * 1024;
+/// Bytes of rows that an import starts before it waits for the older half of them. More would hold up the writes of devices
+/// on a slow link, and fill the lane to an owner that takes each row singly.
+pub const IMPORT_BYTES_IN_FLIGHT: usize = 1024 * 1024;
 /// What a row counts beside its value.
 pub const IMPORT_ROW_WEIGHT: usize = 1024;
 /// The same for a row that sends messages of its own: 512 of those leave room for the calls of devices.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::base::limits::{IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
+use crate::base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
 use crate::base::time;
 use crate::node::cluster::view::now_ms;
 use crate::node::error::NodeError;
@@ -40,14 +40,16 @@ impl RowWrite {
     /// What it counts towards the bytes that an import has under way.
     pub(in crate::node) fn weight(&self, action: &Action) -> usize {
         let value = if let Action::Put { body, .. } = action { body.0.len() } else { 0 };
-        value + if matches!(self, Self::InTask(_)) { IMPORT_TASK_WEIGHT } else { IMPORT_ROW_WEIGHT }
+        // Even the largest rows share a sync with some others.
+        value.min(IMPORT_BYTES_IN_FLIGHT / 8)
+            + if matches!(self, Self::InTask(_)) { IMPORT_TASK_WEIGHT } else { IMPORT_ROW_WEIGHT }
     }
 
     /// Waits for its batch, and starts another try where that failed. Blocks.
     pub(in crate::node) fn after_first_try(self, node: &Node) -> Result<Self, NodeError> {
         let Self::Batched { pending, wanted } = self else { return Ok(self) };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
-            Err(error) if may_retry(&error, &wanted) => Ok(node.write_row_in_task(wanted, None)),
+            Err(error) if is_transient(&error) => Ok(node.write_row_in_task(wanted, None)),
             written => written.map(|_done| Self::Stored(true)),
         }
     }
@@ -162,22 +164,24 @@ impl Node {
                 return Ok(false);
             }
         }
+        // The time counts from here, as the importer may come late to a row that failed. The operation stays the same.
+        let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
+        let update = Update { op_until_ms: Some(until_ms), ..wanted.update.clone() };
         loop {
-            match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), wanted.update.clone(), None)).await {
-                Err(error) if may_retry(&error, wanted) => tokio::time::sleep(ROW_PAUSE).await,
+            match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), update.clone(), None)).await {
+                Err(error) if is_transient(&error) && now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
                 written => return written.map(|_done| true),
             }
         }
     }
 }
 
-/// Owners that are slow for a moment must not end an import. Until its deadline they remember the operation, and apply it once.
-fn may_retry(error: &NodeError, wanted: &WriteRequest) -> bool {
-    let passes = matches!(
+/// Owners that are slow for a moment must not end an import.
+fn is_transient(error: &NodeError) -> bool {
+    matches!(
         error,
         NodeError::OutcomeUnknown { .. } | NodeError::TooFewOwners { .. } | NodeError::Unknown | NodeError::Busy
-    );
-    passes && now_ms() < wanted.deadline_ms
+    )
 }
 
 /// What an import does with a key that has a value already.
