@@ -239,7 +239,7 @@ async fn a_row_without_an_end_is_refused_before_it_fills_memory() {
     let report = import(&owner, "b", "format=ndjson&key=id", lines).await.json();
     assert_eq!((counts(&report), &report["errors"][0]["line"]), ([3, 2, 0, 1], &json!(2)), "it costs only itself");
     let peak = peak_mib(&node).await;
-    assert!(peak < before + 40, "grew from {before} to {peak} MiB");
+    assert!(peak < before + 24, "grew from {before} to {peak} MiB");
     assert_eq!(import(&owner, "b", "format=csv", "id,x\n4,four\n").await.status, 200);
 }
 
