@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use tokio::process::{Child, Command};
 use crate::base::exit::Exit;
 use crate::base::release;
 use crate::cli::client::{Client, Target};
+use crate::cli::output::Failure;
 use crate::config::Config;
 use crate::http::handover;
 use crate::http::handover::Pair;
@@ -22,8 +23,9 @@ use crate::node::diagnostics::supervisor;
 use crate::node::diagnostics::supervisor::Signals;
 use crate::node::diagnostics::supervisor::service::Beat;
 use crate::node::update::keeper::INSTALLED;
-use crate::store::slots;
+use crate::store::data_dir::DataDirError;
 use crate::store::slots::{Choice, Slots, Trial};
+use crate::store::{data_dir, slots};
 
 mod probation;
 
@@ -52,6 +54,19 @@ struct Launcher {
     signals: Signals,
     /// A release whose program the system does not start.
     unusable: Option<String>,
+}
+
+/// Refuses another user's data directory. This comes before [`run`], which starts programs from there.
+///
+/// # Errors
+/// [`Exit::Denied`].
+pub fn check_owner(data: &Path) -> Result<(), Failure> {
+    // Made now, so that nobody else makes it after the check. The worker reports other errors, with a crash report.
+    let checked = if data_dir::make(data).is_ok() { data_dir::claim(data) } else { data_dir::refuse_root(data) };
+    match checked {
+        Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error.to_string())),
+        Ok(()) | Err(DataDirError::InUse { .. } | DataDirError::Io { .. }) => Ok(()),
+    }
 }
 
 /// Runs releases until one ends for good. Returns the status to end with.

@@ -30,7 +30,7 @@ pub struct DoctorArguments {
 /// # Errors
 /// 3 where a check failed, 4 where one warned, others where the doctor itself could not work.
 pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
-    let config = arguments.place.load()?;
+    let config = arguments.place.load_to_write()?;
     let data = config.data();
     if arguments.accept_loss {
         return accept_loss(&data).await;

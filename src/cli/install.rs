@@ -3,8 +3,7 @@
 
 use std::fs;
 use std::io;
-use std::io::Write;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -21,6 +20,7 @@ use crate::cli::{Arguments, Global, connect, output};
 use crate::config;
 use crate::config::Config;
 
+mod data;
 mod uninstall;
 
 pub use uninstall::{UninstallArguments, uninstall};
@@ -82,7 +82,7 @@ pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     add_user()?;
     let has_changed = write_all(&pieces)?;
     let data = Path::new(config::INSTALLED_DATA);
-    make_data(data, join.map(|token| token.reveal()).as_deref())
+    data::prepare(data, join.map(|token| token.reveal()).as_deref(), owner())
         .map_err(|error| Failure::io(data.display(), &error))?;
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
@@ -238,35 +238,6 @@ fn note(path: &Path, made: &mut Vec<PathBuf>) {
     if !made.iter().any(|known| known == path) {
         made.push(path.to_owned());
     }
-}
-
-/// The data directory, which belongs to the service, also after a reinstallation; and in it what lets the machine in.
-fn make_data(data: &Path, join: Option<&str>) -> io::Result<()> {
-    if !data.exists() {
-        fs::create_dir_all(data)?;
-        fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
-    }
-    if let Some(token) = join {
-        let file = data.join(config::JOIN_FILE);
-        // The directory is the service's, which may have put a link there: root must not write through it.
-        let _none = fs::remove_file(&file);
-        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?.write_all(token.as_bytes())?;
-    }
-    owner().map_or(Ok(()), |owner| give(data, owner))
-}
-
-/// Gives a directory with everything in it to somebody.
-fn give(path: &Path, (user, group): (u32, u32)) -> io::Result<()> {
-    let about = fs::symlink_metadata(path)?;
-    if (about.uid(), about.gid()) != (user, group) {
-        lchown(path, Some(user), Some(group))?;
-    }
-    if about.is_dir() {
-        for entry in fs::read_dir(path)? {
-            give(&entry?.path(), (user, group))?;
-        }
-    }
-    Ok(())
 }
 
 fn systemctl(words: &[&str]) -> Result<(), Failure> {

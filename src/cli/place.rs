@@ -1,5 +1,6 @@
 //! Where a node is and how it is configured: the arguments of `run`, and `config`, `paths`.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -13,7 +14,7 @@ use crate::base::{file, time};
 use crate::cli::client::Client;
 use crate::cli::output;
 use crate::cli::output::{Done, Failure};
-use crate::config::{Config, ConfigError, Row, lenient};
+use crate::config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
 use crate::node::access::certificate;
 use crate::node::access::certificate::Files;
 use crate::proto::cluster::invite::JoinToken;
@@ -76,6 +77,26 @@ impl RunArguments {
     /// A configuration failure.
     pub fn load(&self) -> Result<Config, Failure> {
         self.read().map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was started")))
+    }
+
+    /// The same for a command that writes to the data directory. Root takes no file that it merely found in another
+    /// user's data directory: that user could point `data` or `backup_dir` anywhere.
+    ///
+    /// # Errors
+    /// A configuration failure, or [`Exit::Denied`].
+    pub fn load_to_write(&self) -> Result<Config, Failure> {
+        let config = self.load()?;
+        let found = config.file().filter(|file| self.config.is_none() && *file != Path::new(DEFAULT_FILE));
+        let Some(file) = found.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(config) };
+        let dir = file.parent().unwrap_or(file);
+        for (path, metadata) in [(dir, dir.metadata()), (file, file.symlink_metadata())] {
+            let owner = metadata.map_err(|error| Failure::io(path.display(), &error))?.uid();
+            if owner != 0 {
+                let why = format!("{} belongs to user {owner}, not to root who runs this", path.display());
+                return Err(Failure::new(Exit::Denied, format!("{why}; nothing was changed; run as its owner")));
+            }
+        }
+        Ok(config)
     }
 
     /// The same, for who has started already.

@@ -35,7 +35,7 @@ pub struct RecoverArguments {
 /// 77 where it was only looked at, 69 where another node is to be asked instead, others where it could not work.
 pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let RecoverCommand::Control(RecoverArguments { place, accept_loss }) = command;
-    let data = place.load()?.data();
+    let data = place.load_to_write()?.data();
     let failed = |error| match error {
         OfflineError::InUse => Failure::new(Exit::TryAgain, "the node is running; stop it first; nothing was changed"),
         OfflineError::Failed(message) => Failure::new(Exit::Io, format!("{message}; nothing was changed")),

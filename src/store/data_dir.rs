@@ -68,15 +68,9 @@ impl DataDir {
             move |source| DataDirError::Io { path, source }
         };
         make(path).map_err(io(path))?;
-        let metadata = fs::metadata(path).map_err(io(path))?;
+        claim(path)?;
         let me = rustix::process::geteuid().as_raw();
-        let is_lent = is_lent(path, &metadata);
-        if !is_lent {
-            close_to_others(path, me)?;
-            if metadata.mode() & 0o077 != 0 {
-                tracing::warn!(path = %path.display(), "other users could enter this directory; it is closed to them now");
-            }
-        }
+        let is_lent = is_lent(path, &fs::metadata(path).map_err(io(path))?);
         let lock = lock(path)?;
         for name in SUBDIRS {
             let sub = path.join(name);
@@ -105,6 +99,47 @@ impl DataDir {
     }
 }
 
+/// Checks that this process may trust an existing data directory, and closes it to others.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn claim(dir: &Path) -> Result<(), DataDirError> {
+    refuse_root(dir)?;
+    let metadata = fs::metadata(dir).map_err(|source| DataDirError::Io { path: dir.to_owned(), source })?;
+    if is_lent(dir, &metadata) {
+        return Ok(());
+    }
+    close_to_others(dir, rustix::process::geteuid().as_raw())?;
+    if metadata.mode() & 0o077 != 0 {
+        tracing::warn!(path = %dir.display(), "other users could enter this directory; it is closed to them now");
+        // They may have replaced something since the first check.
+        refuse_root(dir)?;
+    }
+    Ok(())
+}
+
+/// Keeps root out of a data directory if another user owns it, a part of its layout or a release in it. That user could
+/// choose what root runs and where root writes. Changes nothing, and lets all other users pass.
+///
+/// # Errors
+/// [`DataDirError::NotOurs`].
+pub fn refuse_root(dir: &Path) -> Result<(), DataDirError> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let slots = fs::read_dir(dir.join("slots")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let layout = SUBDIRS.iter().chain(&["LOCK"]).map(|name| dir.join(name));
+    let releases = slots.flat_map(|slot| [slot.join("ringfort"), slot]);
+    // Without a slash at its end, which would hide a link.
+    for path in [dir.components().collect::<PathBuf>()].into_iter().chain(layout).chain(releases) {
+        let link_and_target = [fs::symlink_metadata(&path), fs::metadata(&path)];
+        if let Some(foreign) = link_and_target.into_iter().flatten().find(|metadata| metadata.uid() != 0) {
+            return Err(DataDirError::NotOurs { path, owner: foreign.uid(), me: 0 });
+        }
+    }
+    Ok(())
+}
+
 /// Whether it is root's, and a group that this process is in may write there, but not everybody.
 fn is_lent(dir: &Path, metadata: &fs::Metadata) -> bool {
     let asked = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
@@ -128,12 +163,21 @@ fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
 pub fn lock(dir: &Path) -> Result<fs::File, DataDirError> {
     let path = dir.join("LOCK");
     let failed = |source| DataDirError::Io { path: path.clone(), source };
-    let lock = fs::OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
+    // In another user's directory root only finds out whether a node runs.
+    let writes = refuse_root(dir).is_ok();
+    let lock = no_link().read(true).write(writes).create(writes).truncate(false).open(&path).map_err(failed)?;
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(lock),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse { path: dir.to_owned() }),
         Err(errno) => Err(failed(errno.into())),
     }
+}
+
+/// Options that never follow a symbolic link in the place of the file, and never wait for a pipe there.
+fn no_link() -> fs::OpenOptions {
+    let mut options = fs::OpenOptions::new();
+    options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
+    options
 }
 
 /// What keeps this process from reading and writing a data directory, in words. Only looks.
@@ -209,7 +253,7 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut begun = path.as_os_str().to_owned();
     begun.push(".new");
     let begun = PathBuf::from(begun);
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&begun)?;
+    let mut file = no_link().write(true).create(true).truncate(true).mode(0o600).open(&begun)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&begun, path)?;

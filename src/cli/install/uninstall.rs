@@ -1,12 +1,11 @@
 //! `ringfort uninstall`: what [`super::install`] made goes, the data stays unless somebody names the machine.
 
 use std::fs;
-use std::io;
 use std::path::Path;
 
 use clap::Args;
 
-use super::{LIST, USER, call, check_machine, give, owner, systemctl};
+use super::{LIST, USER, call, check_machine, data, owner, systemctl};
 use crate::base::exit::Exit;
 use crate::cli::output;
 use crate::cli::output::{Done, Failure};
@@ -41,7 +40,7 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
     }
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
     let data = Path::new(config::INSTALLED_DATA);
-    let left = if options.purge { fs::remove_dir_all(data) } else { keep(data) };
+    let left = if options.purge { fs::remove_dir_all(data) } else { data::keep(data, Path::new(config::DEFAULT_FILE)) };
     left.map_err(|error| Failure::io(data.display(), &error))?;
     for path in list.lines().rev().map(Path::new) {
         // A directory in which somebody has put something stays.
@@ -60,16 +59,4 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
     }
     output::line("If this machine was part of a cluster, run `ringfort remove` on another one.");
     Ok(())
-}
-
-/// The configuration goes to the data. Root gets it, as the next user may have the number of this one.
-fn keep(data: &Path) -> io::Result<()> {
-    let file = Path::new(config::DEFAULT_FILE);
-    if file.exists() {
-        // Never through a link of the service.
-        let _none = fs::remove_file(data.join(config::FILE));
-        fs::copy(file, data.join(config::FILE))?;
-        fs::remove_file(file)?;
-    }
-    give(data, (0, 0))
 }

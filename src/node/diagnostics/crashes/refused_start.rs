@@ -10,6 +10,7 @@ use crate::base::limits::{COURIER_BUDGET, REFUSAL_AGAIN};
 use crate::base::{checksum, time};
 use crate::node::diagnostics::crashes::{classify, courier};
 use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
+use crate::proto::diagnostics::dates;
 use crate::store::crashes::Crashes;
 use crate::store::data_dir::DataDirError;
 use crate::store::{data_dir, identity};
@@ -47,16 +48,24 @@ fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
 }
 
 fn may_tell(data: &Path) -> bool {
-    courier::knows_peers(data) && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
+    data_dir::refuse_root(data).is_ok()
+        && courier::knows_peers(data)
+        && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
 }
 
 /// Keeps it, where that may be. Returns what is to be sent; nothing, where others were told the same since the node last ran.
 fn kept(data: &Path, report: Report) -> Option<Report> {
     let (crashes, ran) = (Crashes::of(data), courier::peers_noted(data).ok()?);
     let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
+    // A date after now comes from a wrong clock, and says nothing about what was told lately.
+    let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
+    let ran_ms = if ran_ms > latest_ms { 0 } else { ran_ms };
     let from_ms = report.at_ms.saturating_sub(time::millis(REFUSAL_AGAIN)).max(ran_ms);
-    let is_same =
-        |other: &Report| other.node == report.node && other.fingerprint == report.fingerprint && other.at_ms >= from_ms;
+    let is_same = |other: &Report| {
+        other.node == report.node
+            && other.fingerprint == report.fingerprint
+            && (from_ms..=latest_ms).contains(&other.at_ms)
+    };
     let known = crashes.find(&is_same, None).ok().and_then(|found| found.reports.into_iter().next());
     if let Some(known) = known {
         let waits = crashes.undelivered().contains(&known.id);

@@ -1,0 +1,103 @@
+//! What `install` and `uninstall` do in the data directory. They run as root, and the service's user can put a link in the
+//! place of anything there, at any moment. So nothing here follows a link below that directory.
+
+use std::ffi::CStr;
+use std::io::Write;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
+use std::path::Path;
+use std::{fs, io};
+
+use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, openat};
+use rustix::io::Errno;
+
+use crate::config;
+
+/// Makes the data directory, stores the join token there, and gives everything to the service's user and group.
+pub(super) fn prepare(data: &Path, join: Option<&str>, owner: Option<(u32, u32)>) -> io::Result<()> {
+    if !data.exists() {
+        fs::create_dir_all(data)?;
+        fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
+    }
+    if let Some(token) = join {
+        replace(&data.join(config::JOIN_FILE), token.as_bytes())?;
+    }
+    let Some((user, group)) = owner else { return Ok(()) };
+    give(fs::File::open(data)?.as_fd(), c".", Uid::from_raw(user), Gid::from_raw(group))
+}
+
+/// Moves the configuration to the data, and closes the directory to a later user with the service's number. The contents
+/// keep their owner: if they became root's, root would trust programs and links that the service left there.
+pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
+    chown(data, Some(0), Some(0))?;
+    fs::set_permissions(data, fs::Permissions::from_mode(0o700))?;
+    if configuration.exists() {
+        replace(&data.join(config::FILE), &fs::read(configuration)?)?;
+        fs::remove_file(configuration)?;
+    }
+    Ok(())
+}
+
+fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
+    let _none = fs::remove_file(file);
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Changes the owner of an entry and of all below it. Works on descriptors, because a path can change its meaning.
+fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Result<()> {
+    let entry = match openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+        // A running service removes files.
+        Err(Errno::NOENT) => return Ok(()),
+        opened => opened?,
+    };
+    let about = fstat(&entry)?;
+    if FileType::from_raw_mode(about.st_mode) == FileType::Directory {
+        for child in Dir::new(openat(&entry, c".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)? {
+            let child = child?;
+            if ![c".", c".."].contains(&child.file_name()) {
+                give(entry.as_fd(), child.file_name(), user, group)?;
+            }
+        }
+    } else if about.st_nlink > 1 {
+        // Its other name may be anywhere.
+        return Ok(());
+    }
+    if (about.st_uid, about.st_gid) != (user.as_raw(), group.as_raw()) {
+        chownat(&entry, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{MetadataExt, symlink};
+
+    #[test]
+    fn install_and_uninstall_follow_no_link_and_make_nothing_of_the_service_roots() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let owner = |name: &str| at(name).metadata().unwrap().uid();
+        fs::create_dir_all(at("data/slots")).unwrap();
+        fs::create_dir(at("other")).unwrap();
+        for file in ["other/soft", "other/hard", "data/slots/program", "configuration"] {
+            fs::write(at(file), file).unwrap();
+        }
+        symlink(at("other"), at("data/link")).unwrap();
+        symlink(at("other/soft"), at("data/join")).unwrap();
+        symlink(at("other/soft"), at("data/ringfort.toml")).unwrap();
+        fs::hard_link(at("other/hard"), at("data/hard")).unwrap();
+
+        super::prepare(&at("data"), Some("token"), Some((12_345, 12_345))).unwrap();
+        assert_eq!(["data", "data/join", "data/slots/program"].map(owner), [12_345; 3]);
+        assert_eq!(["other", "other/soft", "other/hard"].map(owner), [0; 3]);
+
+        super::keep(&at("data"), &at("configuration")).unwrap();
+        assert_eq!(["data", "data/slots", "data/slots/program"].map(owner), [0, 12_345, 12_345]);
+        assert_eq!(at("data").metadata().unwrap().mode() & 0o777, 0o700);
+        assert_eq!(fs::read_to_string(at("data/ringfort.toml")).unwrap(), "configuration");
+        assert_eq!(fs::read_to_string(at("other/soft")).unwrap(), "other/soft");
+    }
+}
