@@ -333,6 +333,12 @@ async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_wh
         let ca_pem = std::fs::read_to_string(data.join("identity/ca.pem")).unwrap();
         std::fs::write(&server, key.serialize_pem() + &certificate.pem() + &ca_pem).unwrap();
     };
+    // Release 0.2.0 did not repeat addresses as DNS names: such a certificate is replaced, however long it lasts.
+    write(params.clone(), 300);
+    let node = Node::start_saying(&data, &[], &listen).await;
+    assert_ne!(fingerprint(&node).await["not_before_ms"], 1_577_836_800_000_u64);
+    drop(node);
+    params.subject_alt_names.push(rcgen::SanType::DnsName("127.0.0.1".try_into().unwrap()));
     // The test's own work is good: one that lasts is kept.
     write(params.clone(), 300);
     let node = Node::start_saying(&data, &[], &listen).await;

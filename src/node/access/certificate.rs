@@ -144,7 +144,7 @@ impl Node {
         let names = self.names(wanted);
         let now_ms = time::wall_ms();
         if let Some(shown) = self.issued(&server::read(&dir)?.unwrap_or_default(), now_ms) {
-            let same_names = shown.view.names.iter().collect::<BTreeSet<_>>() == names.iter().collect();
+            let same_names = shown.certified.end_entity_cert().is_ok_and(|der| server::is_for(der, &names));
             let left_ms = shown.view.not_after_ms.saturating_sub(now_ms);
             if same_names && left_ms > time::millis(SERVER_CERTIFICATE_VALID / 3) {
                 return Ok(shown);
@@ -264,7 +264,10 @@ fn parse(certificate: &[u8], key: &[u8], origin: &'static str) -> Result<ServerC
     let first = chain.first().ok_or_else(|| InvalidFile::Certificate("holds no certificate in PEM form".to_owned()))?;
     let facts = certificate::read(first);
     let facts = facts.ok_or_else(|| InvalidFile::Certificate("holds a certificate that cannot be read".to_owned()))?;
-    let Facts { issuer, names, not_before_ms, not_after_ms } = facts;
+    let Facts { issuer, mut names, not_before_ms, not_after_ms } = facts;
+    // An address may be there as a DNS name too.
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
     let view = CertificateView { origin, names, issuer, not_before_ms, not_after_ms, fingerprint: fingerprint(first) };
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
         InvalidFile::Key(format!(

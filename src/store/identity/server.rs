@@ -2,15 +2,17 @@
 //! `server.pem`, holds its key, itself and the authority, so that a replacement is whole or not at all. The authority is
 //! part of the chain: a client that knows only its fingerprint can check what it is shown (`ringfort ca fetch`).
 
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType};
 
 use crate::base::file;
 use crate::base::file::Privacy;
 use crate::base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_BACKDATE, SERVER_CERTIFICATE_VALID};
+use crate::proto::access::certificate;
 use crate::store::identity::{AUTHORITY_FILE, Identity, IdentityError};
 use crate::store::{data_dir, identity};
 
@@ -39,6 +41,22 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     }
 }
 
+/// The addresses that a certificate repeats as DNS names, because Mbed TLS 2 looks for an address only there. An IPv6
+/// address is not repeated: a DNS name with colons is malformed, and a strict client may reject the whole certificate.
+fn repeated(names: &[String]) -> impl Iterator<Item = &String> {
+    names.iter().filter(|name| name.parse::<Ipv4Addr>().is_ok())
+}
+
+/// Whether a certificate has exactly the entries that [`issue`] writes for these names.
+#[must_use]
+pub fn is_for(der: &[u8], names: &[String]) -> bool {
+    let mut found = certificate::read(der).map(|facts| facts.names).unwrap_or_default();
+    let mut wanted: Vec<String> = names.iter().chain(repeated(names)).cloned().collect();
+    found.sort_unstable();
+    wanted.sort_unstable();
+    found == wanted
+}
+
 /// Issues a certificate with a key of its own for these names and addresses and keeps both. Returns what [`read`] would.
 ///
 /// # Errors
@@ -46,6 +64,9 @@ pub fn read(dir: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
 pub fn issue(dir: &Path, who: &Identity, names: &[String], now_ms: u64) -> Result<Vec<u8>, IdentityError> {
     let issuer = identity::authority(dir, who.cluster)?;
     let mut params = CertificateParams::new(names)?;
+    for address in repeated(names) {
+        params.subject_alt_names.push(SanType::DnsName(address.as_str().try_into()?));
+    }
     params.distinguished_name.push(DnType::CommonName, format!("Ringfort node {}", who.node));
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
