@@ -29,6 +29,7 @@ use crate::proto::tasks::ledger::Outcome;
 use crate::proto::tasks::program::Life;
 use crate::proto::tasks::{TaskError, state};
 
+mod descendants;
 mod guard;
 
 /// How long one question for the turn waits. A longer one could win the turn after this process was killed.
@@ -72,7 +73,7 @@ struct Causes {
 /// The node refuses for a reason that waiting does not mend, or no process can be started.
 pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Failure> {
     let failed = |error| Failure::io("running the command", &error);
-    if let Some(status) = guard::run_role(arguments).await.map_err(failed)? {
+    if let Some(status) = guard::process::run_role(arguments).await.map_err(failed)? {
         return Ok(status);
     }
     let (name, usage) = (&arguments.name, |error: TaskError| Failure::new(Exit::Usage, error.to_string()));
@@ -83,7 +84,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     let mut signals = Signals::listen().map_err(failed)?;
     let mut task = TaskClient { global, name, life, connection: None, last_message: String::new() };
     loop {
-        let mut guard = Guard::spawn(arguments).await.map_err(failed)?;
+        let mut guard = Guard::spawn(name).await.map_err(failed)?;
         let Some(turn) = task.await_turn(&mut signals).await? else { return Ok(Exit::Ok.code()) };
         task.say(&format!("starting the command with fence {}", turn.fence));
         let ran = run(arguments, &mut task, &mut guard, &mut signals, turn).await;
@@ -114,27 +115,26 @@ async fn run(
     signals: &mut Signals,
     turn: Turn,
 ) -> std::io::Result<(ExitStatus, Causes)> {
-    guard.extend(turn.until_ms).await?;
-    let mut command = guard.spawn_command(arguments, turn.fence)?;
+    guard.start(arguments.command.clone(), turn.fence, turn.until_ms).await?;
     let (grace_ms, until_ms, is_fenced) = (task.grace_ms(), Cell::new(turn.until_ms), Cell::new(false));
     let mut renewing = Box::pin(task.renew(turn.fence, &until_ms));
     let mut causes = Causes::default();
     loop {
         tokio::select! {
-            status = command.wait() => {
+            status = guard.command_status() => {
                 // The guard may have killed it while this process stood still.
                 causes.lost_turn |= time::since_boot_ms() >= guard.until_ms();
                 // A shell ends at the signal, while the program that it started still shuts down.
-                while (causes.was_signalled || causes.lost_turn) && guard.has_followers() {
-                    sleep(TASK_POLL / 2).await;
+                if causes.was_signalled || causes.lost_turn {
+                    guard.await_descendants().await;
                 }
-                return Ok((status?, causes));
+                return Ok((status, causes));
             }
             signal = signals.next() => if STOP_SIGNALS.contains(&signal) {
                 causes.was_signalled = true;
-                guard.signal_group(signal);
+                guard.signal_all(signal).await;
             } else {
-                guard::signal_process(&command, signal);
+                guard.signal_command(signal).await;
             },
             () = &mut renewing, if !is_fenced.get() => is_fenced.set(true),
             // Timers stand while the machine sleeps, and the lease does not.
@@ -145,12 +145,11 @@ async fn run(
             let is_guarded = now_ms < guard.until_ms() && guard.extend(until_ms.get()).await.is_ok();
             if !is_guarded || is_fenced.get() || now_ms + grace_ms >= until_ms.get() {
                 causes.lost_turn = true;
-                guard.signal_group(Signal::TERM);
+                guard.signal_all(Signal::TERM).await;
             }
         }
         if now_ms >= guard.until_ms() {
-            guard.signal_group(Signal::KILL);
-            command.start_kill()?;
+            guard.abort().await;
         }
     }
 }

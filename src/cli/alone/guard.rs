@@ -1,134 +1,189 @@
-//! The processes below `ringfort alone`. The *guard* leads the process group of the command, reads the end of the lease from a
-//! pipe, and kills the group at that time or when the pipe closes. So the command and its children end in time also when
-//! `alone` is killed or stopped. Where both are killed, the kernel still kills the command.
+//! The *guard* is a process between `ringfort alone` and its command. It adopts the command's orphans, and kills all its
+//! descendants when the lease ends or its socket closes. So they end in time even when `alone` is killed or stopped. If the
+//! guard is killed, `alone` kills them. If both are killed at once, the kernel kills only the command.
+//!
+//! This file is `alone`'s side of the socket; [`process`] is the guard's.
 
+use std::ffi::OsString;
 use std::io;
-use std::io::IsTerminal;
-use std::os::fd::AsFd;
-use std::os::unix::process::CommandExt;
-use std::process::Stdio;
+use std::io::IoSlice;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Pid, Signal};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::unix::pipe;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::base::limits::TASK_POLL;
 use crate::base::{program, time};
-use crate::cli::alone::{AloneArguments, Signals};
-use crate::cli::output;
-use crate::node::diagnostics::supervisor;
+use crate::cli::alone::descendants;
+
+pub(super) mod process;
 
 /// Says what a copy of this program is: [`GUARD`], or the id of the process that it becomes the command for.
 const ROLE: &str = "RINGFORT_ALONE_ROLE";
 const GUARD: &str = "guard";
 
+/// From `alone` to the guard.
+#[derive(Serialize, Deserialize)]
+enum Order {
+    /// The command is not among the guard's arguments, so that `pkill -f COMMAND` spares the guard.
+    Start {
+        command: Vec<OsString>,
+        fence: u64,
+        until_ms: u64,
+    },
+    Extend {
+        until_ms: u64,
+    },
+    SignalAll(i32),
+    SignalCommand(i32),
+}
+
+/// From the guard to `alone`, in this order.
+#[derive(Serialize, Deserialize)]
+enum Event {
+    /// From now on the guard survives the signals that are meant for the command.
+    Ready,
+    CommandEnded {
+        wait_status: i32,
+    },
+    AllEnded,
+}
+
+/// A socket that carries one JSON message a line.
+struct Channel(Lines<BufReader<UnixStream>>);
+
+impl Channel {
+    fn new(socket: std::os::unix::net::UnixStream) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        Ok(Self(BufReader::new(UnixStream::from_std(socket)?).lines()))
+    }
+
+    async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
+        self.0.get_mut().write_all((serde_json::to_string(message)? + "\n").as_bytes()).await
+    }
+
+    /// None when the other side is gone. Cancelling it loses no message.
+    async fn receive<T: DeserializeOwned>(&mut self) -> Option<T> {
+        serde_json::from_str(&self.0.next_line().await.ok()??).ok()
+    }
+}
+
 pub(super) struct Guard {
-    /// Not waited for before the group is killed, so the group's id cannot go to another process.
+    /// Leads the command's process group. Not waited for before that is killed, so its id cannot go to another process.
     process: Child,
+    channel: Channel,
     until_ms: u64,
+    /// False if `alone` inherited children, as after `logger & exec ringfort alone`. It must not kill those.
+    is_only_child: bool,
 }
 
 impl Guard {
-    pub(super) async fn spawn(arguments: &AloneArguments) -> io::Result<Self> {
-        let mut command = copy(arguments, GUARD)?;
-        let mut process =
-            command.arg("(guard)").process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        // From this byte on it outlives the signals that are meant for the command.
-        process.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?.read_u8().await?;
-        Ok(Self { process, until_ms: 0 })
+    pub(super) async fn spawn(name: &str) -> io::Result<Self> {
+        let is_only_child = !descendants::reap(|_, _| ());
+        if is_only_child {
+            descendants::adopt_orphans()?;
+        }
+        let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+        send_input(&ours)?;
+        let process =
+            Command::from(copy(name, GUARD)?).arg("(guard)").process_group(0).stdin(OwnedFd::from(theirs)).spawn()?;
+        let mut channel = Channel::new(ours)?;
+        channel.receive::<Event>().await.ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok(Self { process, channel, until_ms: 0, is_only_child })
     }
 
-    /// When the guard kills the group.
+    /// When the guard kills its descendants.
     pub(super) fn until_ms(&self) -> u64 {
         self.until_ms
     }
 
+    pub(super) async fn start(&mut self, command: Vec<OsString>, fence: u64, until_ms: u64) -> io::Result<()> {
+        self.until_ms = until_ms;
+        self.channel.send(&Order::Start { command, fence, until_ms }).await
+    }
+
     pub(super) async fn extend(&mut self, until_ms: u64) -> io::Result<()> {
         if until_ms > self.until_ms {
-            let pipe = self.process.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
-            timeout(TASK_POLL, pipe.write_all(format!("{until_ms}\n").as_bytes())).await??;
+            self.order(Order::Extend { until_ms }).await?;
             self.until_ms = until_ms;
         }
         Ok(())
     }
 
-    pub(super) fn spawn_command(&self, arguments: &AloneArguments, fence: u64) -> io::Result<Child> {
-        let group = pid(&self.process).ok_or(io::ErrorKind::NotFound)?;
-        // The kernel stops a background group that reads from the terminal.
-        let input = if io::stdin().is_terminal() { Stdio::null() } else { Stdio::inherit() };
-        let mut command = copy(arguments, &std::process::id().to_string())?;
-        command.args(&arguments.command).env("RINGFORT_FENCE", fence.to_string());
-        command.process_group(group.as_raw_nonzero().get()).stdin(input).spawn()
+    pub(super) async fn signal_all(&mut self, signal: Signal) {
+        let _gone = self.order(Order::SignalAll(signal.as_raw())).await;
     }
 
-    /// Whether the lease lasts and a process other than the guard still runs in the group.
-    pub(super) fn has_followers(&self) -> bool {
-        let group = pid(&self.process);
-        let follows = |entry: std::fs::DirEntry| {
-            let process = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?).filter(|it| Some(*it) != group)?;
-            let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-            // Behind the name come the state, the parent and the group (proc(5)); Z is a process that has ended.
-            let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-            (fields.next()? != "Z" && fields.nth(1)? == group?.to_string()).then_some(())
-        };
-        time::since_boot_ms() < self.until_ms
-            && std::fs::read_dir("/proc").into_iter().flatten().flatten().find_map(follows).is_some()
+    pub(super) async fn signal_command(&mut self, signal: Signal) {
+        let _gone = self.order(Order::SignalCommand(signal.as_raw())).await;
     }
 
-    pub(super) fn signal_group(&self, signal: Signal) {
-        let _gone = pid(&self.process).map(|group| rustix::process::kill_process_group(group, signal));
+    /// A stopped guard must not block `alone`.
+    async fn order(&mut self, order: Order) -> io::Result<()> {
+        timeout(TASK_POLL, self.channel.send(&order)).await?
     }
 
+    /// Waits for the end of the command.
+    pub(super) async fn command_status(&mut self) -> ExitStatus {
+        ExitStatus::from_raw(match self.channel.receive().await {
+            Some(Event::CommandEnded { wait_status }) => wait_status,
+            // The command dies with the guard.
+            Some(Event::Ready | Event::AllEnded) | None => Signal::KILL.as_raw(),
+        })
+    }
+
+    /// After the end of the command, waits until its descendants have ended too or the lease is over.
+    pub(super) async fn await_descendants(&mut self) {
+        while time::since_boot_ms() < self.until_ms
+            && timeout(TASK_POLL / 2, self.channel.receive::<Event>()).await.is_err()
+        {}
+    }
+
+    /// Makes the guard kill its descendants now, even if somebody has stopped it.
+    pub(super) async fn abort(&mut self) {
+        let _closed = self.channel.0.get_mut().shutdown().await;
+        let _gone = self.pid().map(|guard| rustix::process::kill_process(guard, Signal::CONT));
+    }
+
+    /// Returns when the guard and all its descendants have ended.
     pub(super) async fn kill(mut self) {
-        self.signal_group(Signal::KILL);
+        self.abort().await;
+        while self.channel.receive::<Event>().await.is_some() {}
+        // Somebody may have killed the guard before it could do its work.
+        let _gone = self.pid().map(|group| rustix::process::kill_process_group(group, Signal::KILL));
         let _gone = self.process.wait().await;
-    }
-}
-
-pub(super) fn signal_process(process: &Child, signal: Signal) {
-    let _gone = pid(process).map(|pid| rustix::process::kill_process(pid, signal));
-}
-
-fn pid(process: &Child) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(process.id()?).ok()?)
-}
-
-fn copy(arguments: &AloneArguments, role: &str) -> io::Result<Command> {
-    let mut command = Command::new(program::own()?);
-    command.args(["alone", &arguments.name, "--"]).env(ROLE, role);
-    Ok(command)
-}
-
-/// Does the work of a copy and returns its exit status; none in the process that the user started.
-pub(super) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
-    let Ok(role) = std::env::var(ROLE) else { return Ok(None) };
-    if role == GUARD {
-        let _ended = watch().await;
-        rustix::process::kill_process_group(rustix::process::getpid(), Signal::KILL)?;
-        return Ok(Some(0));
-    }
-    let has_parent = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
-    let Some((program, rest)) = arguments.command.split_first().filter(|_| has_parent) else { return Ok(Some(0)) };
-    let error = std::process::Command::new(program).args(rest).env_remove(ROLE).exec();
-    output::error(format_args!("{}: {error}", program.display()));
-    // As a shell has it.
-    Ok(Some(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
-}
-
-/// Returns when the lease is over or `alone` is gone.
-async fn watch() -> io::Result<()> {
-    let _ignored = Signals::listen()?;
-    let pipe = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
-    let mut lines = BufReader::new(pipe).lines();
-    output::raw(b"\n")?;
-    let parse = |line: Option<String>| line.and_then(|line| line.parse::<u64>().ok()).unwrap_or(0);
-    let mut until_ms = parse(lines.next_line().await?);
-    while time::since_boot_ms() < until_ms {
-        if let Ok(line) = timeout(TASK_POLL / 2, lines.next_line()).await {
-            until_ms = parse(line?);
+        if self.is_only_child {
+            let _reported_by_the_guard = descendants::kill_all().await;
         }
     }
+
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(i32::try_from(self.process.id()?).ok()?)
+    }
+}
+
+/// The socket takes the place of the guard's standard input, so the command's input travels through it as a descriptor.
+fn send_input(socket: impl AsFd) -> io::Result<()> {
+    let input = io::stdin();
+    let descriptors = [input.as_fd()];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(&descriptors));
+    rustix::net::sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
     Ok(())
+}
+
+fn copy(name: &str, role: &str) -> io::Result<std::process::Command> {
+    let mut command = std::process::Command::new(program::own()?);
+    command.args(["alone", name, "--"]).env(ROLE, role);
+    Ok(command)
 }

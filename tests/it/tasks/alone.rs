@@ -130,6 +130,64 @@ async fn the_command_ends_in_time_when_alone_itself_is_killed_or_stopped() {
     assert!(acts(dir.path()).is_sorted_by_key(|act| act.fence));
 }
 
+/// Starts three jobs: in another process group, in another session, and as a daemon. They note SIGTERM and go on until their
+/// directory is removed. The command itself ends when the file `end` appears.
+const SCATTERED: &str = r#"
+    job='trap "echo $$ >> warned" TERM; echo $$ >> jobs; while test -e jobs; do sleep 0.1; done'
+    echo $$ > command
+    timeout 600 sh -c "$job" &
+    setsid sh -c "$job" &
+    (setsid env -i sh -c "$job" &)
+    until test -e end; do sleep 0.1; done"#;
+
+fn pids(file: &Path) -> Vec<Pid> {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    text.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect()
+}
+
+async fn all_descendants_end_after(cause: &str) {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path();
+    let node = Node::start(&dir.join("d")).await;
+    let alone = Alone::spawn(&node.data, 0, SCATTERED);
+    let jobs = eventually("three jobs", async || Some(pids(&dir.join("jobs"))).filter(|jobs| jobs.len() == 3)).await;
+    let guard = getpgid(Some(pids(&dir.join("command"))[0])).unwrap();
+    let have_ended = || jobs.iter().all(|job| std::fs::read_link(format!("/proc/{job}/exe")).is_err());
+    match cause {
+        "pause" => order(&node.owner(), "importer", "pause").await,
+        "exit" => std::fs::write(dir.join("end"), "").unwrap(),
+        "guard killed" => kill_process(guard, Signal::KILL).unwrap(),
+        "alone killed" => alone.signal(Signal::KILL),
+        _ => alone.signal(Signal::STOP),
+    }
+    if cause.starts_with("alone") {
+        eventually(cause, async || have_ended().then_some(())).await;
+    } else if cause == "pause" {
+        eventually(cause, async || have_ended().then_some(())).await;
+        assert!(jobs.iter().all(|job| pids(&dir.join("warned")).contains(job)), "SIGTERM comes first");
+    } else {
+        rows(&node.owner(), "importer", 1).await;
+        assert!(have_ended(), "{cause}: the turn was given back while a job ran");
+    }
+}
+
+#[tokio::test]
+async fn descendants_in_other_groups_and_sessions_end_with_the_turn() {
+    let causes = ["pause", "exit", "guard killed", "alone killed", "alone stopped"];
+    futures_util::future::join_all(causes.map(all_descendants_end_after)).await;
+}
+
+#[tokio::test]
+async fn input_reaches_the_command_and_an_inherited_child_survives_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    // `tac` is a child of `alone`, and prints only after `alone` has ended.
+    let script = r#"exec > >(tac); exec "$0" alone job -- cat <<< $'1\n2'"#;
+    let mut shell = std::process::Command::new("bash");
+    shell.args(["-c", script, support::BINARY]).env("RINGFORT_DATA", &node.data).current_dir(dir.path());
+    assert_eq!(support::ended(shell).out, "2\n1\n");
+}
+
 #[tokio::test]
 async fn one_command_runs_when_the_active_machine_is_killed_cut_off_or_frozen() {
     let (temporary, net) = (tempfile::tempdir().unwrap(), Machines::apart(3));

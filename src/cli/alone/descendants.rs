@@ -1,0 +1,92 @@
+//! Finds, signals and reaps all processes below this one, whatever their process group or session.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::{fs, io};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
+use tokio::time::sleep;
+
+use crate::base::time;
+
+/// How long killed processes get to end. One that belongs to another user or hangs in the kernel may never do so.
+const KILL_WAIT: Duration = Duration::from_secs(5);
+const KILL_EVERY: Duration = Duration::from_millis(10);
+
+struct Process {
+    pid: Pid,
+    parent: i32,
+    group: i32,
+}
+
+/// Makes this process the parent of orphans below it, so that a daemon stays its descendant.
+pub(super) fn adopt_orphans() -> io::Result<()> {
+    Ok(rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?)
+}
+
+/// Reaps the children that have ended. Returns whether any child is left.
+pub(super) fn reap(mut on_end: impl FnMut(Pid, WaitStatus)) -> bool {
+    loop {
+        match rustix::process::wait(WaitOptions::NOHANG) {
+            Ok(Some((pid, status))) => on_end(pid, status),
+            Ok(None) => return true,
+            Err(errno) => return errno != Errno::CHILD,
+        }
+    }
+}
+
+/// Sends a signal once to the caller's process group and to each descendant outside it.
+pub(super) fn signal_all(signal: Signal) {
+    // Listed first, so that a process that a signal handler starts for its cleanup is left alone.
+    let (all, group) = (list().unwrap_or_default(), rustix::process::getpgrp());
+    let _gone = rustix::process::kill_process_group(group, signal);
+    for process in all.iter().filter(|process| process.group != group.as_raw_nonzero().get()) {
+        let _gone = rustix::process::kill_process(process.pid, signal);
+    }
+}
+
+/// Kills descendants until the kernel reports that no child is left: one pass would miss a process that forks meanwhile.
+pub(super) async fn kill_all() -> io::Result<()> {
+    let began = time::mono();
+    while reap(|_, _| ()) {
+        let all = list()?;
+        for process in &all {
+            let _gone = rustix::process::kill_process(process.pid, Signal::KILL);
+        }
+        if began.elapsed() > KILL_WAIT {
+            let pids: Vec<_> = all.iter().map(|process| process.pid.to_string()).collect();
+            return Err(io::Error::other(format!("SIGKILL did not end process {}", pids.join(", "))));
+        }
+        sleep(KILL_EVERY).await;
+    }
+    Ok(())
+}
+
+/// Parents come before their children, so that a shell is dead before it can react to the death of its child.
+fn list() -> io::Result<Vec<Process>> {
+    let own = rustix::process::getpid();
+    if !fs::read_link("/proc/self").is_ok_and(|link| link.as_os_str() == own.to_string().as_str()) {
+        return Err(io::Error::other("/proc is not mounted for this PID namespace"));
+    }
+    let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
+    for process in fs::read_dir("/proc")?.flatten().filter_map(|entry| read(&entry)) {
+        children.entry(process.parent).or_default().push(process);
+    }
+    let (mut found, mut parents) = (Vec::new(), vec![own]);
+    while let Some(parent) = parents.pop() {
+        let below = children.remove(&parent.as_raw_nonzero().get()).unwrap_or_default();
+        parents.extend(below.iter().map(|process| process.pid));
+        found.extend(below);
+    }
+    Ok(found)
+}
+
+fn read(entry: &fs::DirEntry) -> Option<Process> {
+    let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+    let stat = fs::read(entry.path().join("stat")).ok()?;
+    // The name may contain any bytes. The state, the parent and the group follow it (proc(5)).
+    let stat = String::from_utf8_lossy(&stat);
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(1);
+    Some(Process { pid, parent: fields.next()?.parse().ok()?, group: fields.next()?.parse().ok()? })
+}

@@ -1,0 +1,106 @@
+//! The two copies of this program that `ringfort alone` starts: the guard, and the process that becomes the command.
+
+use std::io;
+use std::io::{IoSliceMut, IsTerminal};
+use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use rustix::process::{Pid, Signal};
+use tokio::signal::unix;
+use tokio::time::sleep;
+
+use crate::base::limits::TASK_POLL;
+use crate::base::time;
+use crate::cli::alone::guard::{Channel, Event, GUARD, Order, ROLE, copy};
+use crate::cli::alone::{AloneArguments, Signals, descendants};
+use crate::cli::output;
+use crate::node::diagnostics::supervisor;
+
+/// Does the work of a copy and returns its exit status; none in the process that the user started.
+pub(in crate::cli::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
+    let Ok(role) = std::env::var(ROLE) else { return Ok(None) };
+    if role == GUARD {
+        let guarded = guard(&arguments.name).await;
+        if let Err(error) = descendants::kill_all().await {
+            output::error(format_args!("a part of the command may still run: {error}"));
+            rustix::process::kill_process_group(rustix::process::getpid(), Signal::KILL)?;
+        }
+        return guarded.map(|()| Some(0));
+    }
+    let has_parent = supervisor::die_with(role.parse().map_err(io::Error::other)?)?;
+    let Some((program, rest)) = arguments.command.split_first().filter(|_| has_parent) else { return Ok(Some(0)) };
+    let error = Command::new(program).args(rest).env_remove(ROLE).exec();
+    output::error(format_args!("{}: {error}", program.display()));
+    // The statuses that a shell uses.
+    Ok(Some(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
+}
+
+/// Starts the command when `alone` says so. Returns when the lease is over or `alone` is gone.
+async fn guard(name: &str) -> io::Result<()> {
+    let (_ignored, child_ended) = (Signals::listen()?, unix::signal(unix::SignalKind::child())?);
+    descendants::adopt_orphans()?;
+    let input = receive_input()?;
+    let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
+    channel.send(&Event::Ready).await?;
+    if let Some(Order::Start { command, fence, until_ms }) = channel.receive().await
+        && time::since_boot_ms() < until_ms
+    {
+        let role = std::process::id().to_string();
+        let child = copy(name, &role)?.args(command).env("RINGFORT_FENCE", fence.to_string()).stdin(input).spawn()?;
+        watch(channel, child_ended, Pid::from_child(&child), until_ms).await;
+    }
+    Ok(())
+}
+
+async fn watch(mut channel: Channel, mut child_ended: unix::Signal, command: Pid, mut until_ms: u64) {
+    let mut command = Some(command);
+    while time::since_boot_ms() < until_ms {
+        tokio::select! {
+            order = channel.receive() => match order {
+                Some(Order::Extend { until_ms: later_ms }) => until_ms = later_ms,
+                Some(Order::SignalAll(number)) => {
+                    Signal::from_named_raw(number).into_iter().for_each(descendants::signal_all);
+                }
+                Some(Order::SignalCommand(number)) => {
+                    let target = command.zip(Signal::from_named_raw(number));
+                    let _gone = target.map(|(pid, signal)| rustix::process::kill_process(pid, signal));
+                }
+                Some(Order::Start { .. }) | None => return,
+            },
+            _ = child_ended.recv() => {}
+            // Timers stand still while the machine sleeps, and the lease does not.
+            () = sleep(TASK_POLL / 2) => {}
+        }
+        for event in reap(&mut command) {
+            let _gone = channel.send(&event).await;
+        }
+    }
+}
+
+/// Forgets the command's id when it has ended, because another process may get it.
+fn reap(command: &mut Option<Pid>) -> Vec<Event> {
+    let (mut events, mut has_reaped) = (Vec::new(), false);
+    let has_children = descendants::reap(|pid, status| {
+        has_reaped = true;
+        if command.take_if(|command| *command == pid).is_some() {
+            events.push(Event::CommandEnded { wait_status: status.as_raw() });
+        }
+    });
+    events.extend((has_reaped && !has_children).then_some(Event::AllEnded));
+    events
+}
+
+/// The standard input of `alone`, for the command.
+fn receive_input() -> io::Result<Stdio> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    rustix::net::recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = control.drain().next() else {
+        return Err(io::ErrorKind::BrokenPipe.into());
+    };
+    // The kernel stops a background group that reads from the terminal.
+    Ok(descriptors.find(|input| !input.is_terminal()).map_or_else(Stdio::null, Stdio::from))
+}
