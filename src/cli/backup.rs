@@ -6,10 +6,12 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::time;
-use crate::cli::client::{Client, full};
+use crate::base::file::Privacy;
+use crate::base::{time, user_file};
+use crate::cli::client::Client;
 use crate::cli::output::{Done, Failure};
-use crate::cli::transfer::Sending;
+use crate::cli::transfer::source::Source;
+use crate::cli::transfer::{Receiving, Sending};
 use crate::cli::{output, transfer};
 use crate::proto::kv::backup;
 
@@ -36,19 +38,19 @@ pub struct RestoreArguments {
 /// Runs `ringfort backup`.
 ///
 /// # Errors
-/// Of the file, the node or the way to it. A file is whole or not there.
+/// Of the file, the node or the way to it.
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
-    let answer = client.send(Method::GET, "/v1/backup", &[], full("")).await?;
     let file = match arguments.to.as_path() {
-        to if to == std::path::Path::new("-") => None,
-        to if to.is_dir() => {
+        to if to.is_dir() && !user_file::is_stdout(to) => {
             let status = client.ask(Method::GET, "/v1/status").await?;
             let node = status.get("name").and_then(Value::as_str).unwrap_or("cluster");
-            Some(to.join(backup::name_of(node, time::wall_ms())))
+            to.join(backup::name_of(node, time::wall_ms()))
         }
-        to => Some(to.to_owned()),
+        to => to.to_owned(),
     };
-    transfer::receive(answer, file.as_deref(), "backing up", 0o600).await
+    let receiving =
+        Receiving { path: "/v1/backup", file: &file, what: "backing up", privacy: Privacy::Secret, gzip: false };
+    transfer::receive(client, receiving).await
 }
 
 /// Runs `ringfort restore`.
@@ -58,7 +60,8 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
     let query = [("bucket", arguments.bucket.as_deref()), ("as", arguments.called.as_deref())];
     let path = transfer::with_query("/v1/restore", &query);
-    let sending = Sending { path, file: &arguments.file, what: "the backup", plain: false, rejected: None };
+    let sending =
+        Sending { path, source: Source::open(&arguments.file)?, what: "the backup", plain: false, rejected: None };
     let report: Value = transfer::send(client, sending).await?;
     if as_json {
         output::json(&report);

@@ -9,6 +9,8 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
 use crate::base::exit::Exit;
+use crate::base::file::Privacy;
+use crate::base::user_file;
 use crate::cli::client::{Client, Target, full};
 use crate::cli::output::{Done, Failure};
 use crate::cli::trust::Trust;
@@ -120,14 +122,14 @@ async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     if trust::parse(&fingerprint_of(&pem)?) != trust::parse(&arguments.fingerprint) {
         return Err(Failure::new(Exit::Denied, "the node sent another authority than it is from; nothing was written"));
     }
-    match arguments.output.as_deref() {
+    match arguments.output.as_deref().filter(|path| !user_file::is_stdout(path)) {
         None => print(&pem, false, global.json),
         Some(path) => write(path, &pem),
     }
 }
 
 fn write(path: &Path, pem: &str) -> Done {
-    std::fs::write(path, pem).map_err(|error| Failure::io(path.display(), &error))?;
+    user_file::write(path, pem.as_bytes(), Privacy::Public).map_err(|error| Failure::io(path.display(), &error))?;
     output::note(format_args!("written to {0}; use it with --ca {0} or RINGFORT_CA={0}", path.display()));
     Ok(())
 }

@@ -124,7 +124,7 @@ fn trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
     if let Some(path) = &global.ca {
         return Trust::file(path);
     }
-    if let Some(path) = variable("RINGFORT_CA")? {
+    if let Some(path) = std::env::var_os("RINGFORT_CA") {
         return Trust::file(Path::new(&path));
     }
     let local = authority_of(&config.data());

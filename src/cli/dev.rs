@@ -2,15 +2,17 @@
 //! its own process group; `dev` only starts them, imports, writes `dev.json` and stops them again. It says what it does in
 //! a few lines; what the nodes print goes into a file of each.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
@@ -28,6 +30,7 @@ use crate::cli::client::{Client, Target, escape, full};
 use crate::cli::dev::log::Log;
 use crate::cli::output::{Done, Failure};
 use crate::cli::transfer::ImportArguments;
+use crate::cli::transfer::source::ImportFile;
 use crate::cli::{Global, output, transfer};
 use crate::config;
 use crate::node::diagnostics::supervisor;
@@ -65,18 +68,28 @@ pub struct DevArguments {
     #[arg(long, default_value_t = 7480)]
     port: u16,
     /// Import a file after the start; may be repeated
-    #[arg(long, value_name = "BUCKET=FILE[:KEYFIELD]", value_parser = parse_import)]
+    #[arg(long, value_name = "BUCKET=FILE[:KEYFIELD]", value_parser = OsStringValueParser::new().try_map(parse_import))]
     import: Vec<ImportArguments>,
 }
 
 /// `BUCKET=FILE[:KEYFIELD]`.
-fn parse_import(text: &str) -> Result<ImportArguments, String> {
-    let (bucket, rest) = text.split_once('=').ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
-    let (file, key) = match rest.rsplit_once(':') {
-        Some((file, key)) if !key.contains('/') => (file, Some(key.to_owned())),
+fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
+    let mut parts = argument.as_bytes().splitn(2, |byte| *byte == b'=');
+    let (bucket, rest) = parts.next().zip(parts.next()).ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
+    let mut parts = rest.rsplitn(2, |byte| *byte == b':');
+    let (file, key) = match parts.next().zip(parts.next()) {
+        // The colon may belong to the name, as in `log-12:00.csv`.
+        Some((key, file)) if !key.contains(&b'/') && !path(rest).exists() => (file, Some(text(key))),
         Some(_) | None => (rest, None),
     };
-    Ok(ImportArguments { bucket: bucket.to_owned(), file: file.into(), key, ..ImportArguments::default() })
+    Ok(ImportArguments { bucket: text(bucket), file: path(file), key, ..ImportArguments::default() })
+}
+
+fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
+    let empty = || Failure::new(Exit::BadData, format!("{} is empty", import.file.display()));
+    Some(ImportFile::open(import)?).filter(|file| !file.is_empty()).ok_or_else(empty)
 }
 
 /// What an earlier `dev` left behind.
@@ -199,6 +212,9 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let dir = &arguments.data;
     let failed = |error: io::Error| Failure::io(dir.display(), &error);
     let mut nodes: Vec<DevNode> = (1..=count(arguments)).map(|number| DevNode::of(arguments, number)).collect();
+    for dir in nodes.iter().map(|node| &node.data).chain([dir]) {
+        data_dir::refuse_root(dir).map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+    }
     for node in &nodes {
         let socket = config::control_socket_of(&node.data);
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
@@ -212,14 +228,14 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
     let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     let before = put_aside(dir).map_err(failed)?;
     let nothing = |Failure { exit, message }| Failure::new(exit, format!("{message}; nothing was started"));
-    arguments.import.iter().try_for_each(transfer::check).map_err(nothing)?;
+    let files = arguments.import.iter().map(open_import).collect::<Result<_, _>>().map_err(nothing)?;
     has_ports(&nodes).map_err(nothing)?;
     let mut signals = [
         unix::signal(SignalKind::interrupt()).map_err(failed)?,
         unix::signal(SignalKind::terminate()).map_err(failed)?,
     ];
     let result = tokio::select! {
-        result = run(arguments, &mut nodes, before, global) => result,
+        result = run(arguments, files, &mut nodes, before, global) => result,
         () = any(&mut signals) => Ok(()),
     };
     // The last one first, so that the first one has somebody to tell for as long as it can.
@@ -257,14 +273,20 @@ fn has_ports(nodes: &[DevNode]) -> Done {
 }
 
 /// Starts everything, says so, and returns only where the only node ends by itself.
-async fn run(arguments: &DevArguments, nodes: &mut [DevNode], before: Option<Before>, global: &Global) -> Done {
+async fn run(
+    arguments: &DevArguments,
+    files: Vec<ImportFile>,
+    nodes: &mut [DevNode],
+    before: Option<Before>,
+    global: &Global,
+) -> Done {
     let dir = &arguments.data;
     let failed = |error: io::Error| Failure::io(dir.display(), &error);
     let (new, there): (Vec<&DevNode>, Vec<&DevNode>) = nodes.iter().partition(|node| node.is_new());
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
     output::note(text::beginning(dir, &names(there), &names(new)));
     start_all(arguments, nodes, global.verbose).await?;
-    let document = prepare(arguments, nodes, before, global.verbose).await?;
+    let document = prepare(arguments, files, nodes, before, global.verbose).await?;
     data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes()).map_err(failed)?;
     // Kept for nothing, if it stays: the next start puts the new one in its place.
     let _stays = std::fs::remove_file(dir.join(DEV_FILE_BEFORE));
@@ -417,6 +439,7 @@ async fn stop(node: &mut Child) -> bool {
 /// Makes tokens where there are none, imports, and describes it all.
 async fn prepare(
     arguments: &DevArguments,
+    files: Vec<ImportFile>,
     nodes: &[DevNode],
     before: Option<Before>,
     verbose: bool,
@@ -434,8 +457,8 @@ async fn prepare(
             make_token(&local, "dev-device", &["device:read", "device:write"]).await?,
         ),
     };
-    for import in &arguments.import {
-        let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }).await;
+    for (import, file) in arguments.import.iter().zip(files) {
+        let report = transfer::upload(&local, &ImportArguments { plain: verbose, ..import.clone() }, file).await;
         let named = |Failure { exit, message }| Failure::new(exit, format!("{}: {message}", import.file.display()));
         let said = text::imported(import, &report.map_err(named)?);
         output::note(said.map_err(|nothing| Failure::new(Exit::BadData, nothing))?);

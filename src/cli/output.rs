@@ -6,6 +6,8 @@ use serde_json::Value;
 
 use crate::base::exit::Exit;
 
+mod escape;
+
 /// A command's end that is not success: a status for scripts and sentences for people.
 #[derive(Debug)]
 pub struct Failure {
@@ -22,7 +24,8 @@ impl Failure {
 
     /// Reading or writing `what` failed.
     pub fn io(what: impl std::fmt::Display, error: &std::io::Error) -> Self {
-        let exit = if error.kind() == std::io::ErrorKind::NotFound { Exit::NoInput } else { Exit::Io };
+        let is_no_file = [std::io::ErrorKind::NotFound, std::io::ErrorKind::IsADirectory].contains(&error.kind());
+        let exit = if is_no_file { Exit::NoInput } else { Exit::Io };
         Self::new(exit, format!("{what}: {error}"))
     }
 }
@@ -32,7 +35,7 @@ pub type Done = Result<(), Failure>;
 
 /// A line of the result. A reader that has gone away is no failure.
 pub fn line(text: impl std::fmt::Display) {
-    let _gone = writeln!(std::io::stdout(), "{text}");
+    let _gone = writeln!(std::io::stdout(), "{}", escape::lines(text));
 }
 
 /// A JSON document of the result.
@@ -40,29 +43,33 @@ pub fn json(document: &Value) {
     line(format_args!("{document:#}"));
 }
 
-/// Bytes of the result, as they are.
+/// Bytes of the result: unchanged for a file or a pipe, with control characters escaped for a terminal.
 ///
 /// # Errors
 /// Where standard output takes no more.
 pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    out.write_all(bytes)?;
+    if out.is_terminal() {
+        out.write_all(escape::bytes(bytes).as_bytes())?;
+    } else {
+        out.write_all(bytes)?;
+    }
     out.flush()
 }
 
 /// A line about the work.
 pub fn note(text: impl std::fmt::Display) {
-    let _full = writeln!(std::io::stderr(), "{text}");
+    let _full = writeln!(std::io::stderr(), "{}", escape::lines(text));
 }
 
 /// A question that is answered behind it.
 pub fn question(text: impl std::fmt::Display) {
-    let _full = write!(std::io::stderr(), "{text}");
+    let _full = write!(std::io::stderr(), "{}", escape::lines(text));
 }
 
 /// A failure. Where its file may not grow any more the status still tells.
 pub fn error(text: impl std::fmt::Display) {
-    let _full = writeln!(std::io::stderr(), "ringfort: {text}");
+    let _full = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
 }
 
 /// A size for people: `74.5 GiB`.
@@ -81,6 +88,7 @@ pub fn is_terminal() -> bool {
 
 /// Rows with aligned columns.
 pub fn table(rows: &[Vec<String>]) {
+    let rows = escape::cells(rows);
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();

@@ -1,15 +1,14 @@
 //! Secrets on their way in: from a file, a credential of the service manager or standard input, never from an argument,
 //! which every process of the machine can read.
 
-use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::base::exit::Exit;
-use crate::base::file;
 use crate::base::limits::SECRET_FILE_BYTES_MAX;
 use crate::base::redact::Redacted;
+use crate::base::{file, user_file};
 use crate::cli::output;
 use crate::cli::output::Failure;
 
@@ -35,13 +34,9 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let io = |error: std::io::Error| Failure::io(path.display(), &error);
     let mut bytes = Vec::new();
     let limit = max as u64 + 1;
-    if path == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_end(&mut bytes).map_err(io)?;
-    } else {
-        let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
-        let located = located.map_err(|error| Failure::new(Exit::NoInput, error.to_string()))?;
-        File::open(located).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(io)?;
-    }
+    let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
+    let located = located.map_err(|error| Failure::new(Exit::NoInput, error.to_string()))?;
+    user_file::open(&located).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(io)?;
     if bytes.len() > max {
         return Err(Failure::new(
             Exit::BadData,

@@ -1,13 +1,13 @@
 //! `ringfort import` and `ringfort export`: whole files, with progress.
 
-use std::fs::{File, OpenOptions};
 use std::io;
 use std::io::{Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use futures_util::{TryStreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
@@ -17,11 +17,16 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::base::exit::Exit;
-use crate::base::time;
+use crate::base::file::Privacy;
+use crate::base::user_file::Output;
+use crate::base::{compressed, time, user_file};
 use crate::cli::client::{Answer, Client, RequestBody, escape, full};
 use crate::cli::output::{Done, Failure};
+use crate::cli::transfer::source::{ImportFile, Source};
 use crate::cli::{client, output};
 use crate::node::kv::export::table::as_formula;
+
+pub mod source;
 
 /// Bytes of one piece of an upload.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -63,13 +68,13 @@ pub enum Reader {
 pub struct ImportArguments {
     /// The bucket; made where it is missing
     pub bucket: String,
-    /// The file; `-` reads standard input
+    /// The file, plain or gzip; `-` reads standard input
     pub file: PathBuf,
     /// The field whose text is the key; a path such as `device.serial` for JSON [default: CSV: the first column; NDJSON: lines
     /// of an export]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
-    /// How rows are written [default: by the file's name]
+    /// How rows are written [default: by the file's extension; without one, by its content]
     #[arg(long)]
     pub format: Option<FileFormat>,
     /// How letters are written, such as windows-1252 or cp850 [default: UTF-8, or what the file's mark says]
@@ -94,7 +99,7 @@ pub struct ImportArguments {
 pub struct ExportArguments {
     /// The bucket
     pub bucket: String,
-    /// The file [default: standard output]
+    /// The file; a name that ends in .gz gets gzip [default: standard output]
     pub file: Option<PathBuf>,
     /// How rows are written [default: by the file's name, else NDJSON]
     #[arg(long)]
@@ -111,7 +116,7 @@ pub struct ExportArguments {
 }
 
 fn by_name(path: &Path) -> Option<FileFormat> {
-    match path.extension()?.to_str()?.to_ascii_lowercase().as_str() {
+    match compressed::inner_extension(path)?.as_str() {
         "csv" | "tsv" | "txt" => Some(FileFormat::Csv),
         "ndjson" | "jsonl" | "json" => Some(FileFormat::Ndjson),
         _ => None,
@@ -130,7 +135,7 @@ pub fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
 /// # Errors
 /// Of the file, the node or the way to it; 65 where rows were rejected.
 pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool) -> Done {
-    let report = upload(client, arguments).await?;
+    let report = upload(client, arguments, ImportFile::open(arguments)?).await?;
     if as_json {
         output::json(&report);
     }
@@ -170,36 +175,12 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     Ok(())
 }
 
-/// Whether there is a file to import, before anything is begun for it.
-///
-/// # Errors
-/// Where it cannot be opened, is empty, or is no file.
-pub fn check(arguments: &ImportArguments) -> Done {
-    let file = arguments.file.display();
-    let failed = |error: io::Error| Failure::io(&file, &error);
-    let metadata = File::open(&arguments.file).and_then(|opened| opened.metadata()).map_err(failed)?;
-    if metadata.is_dir() {
-        return Err(Failure::new(Exit::NoInput, format!("{file} is a directory")));
-    }
-    if metadata.is_file() && metadata.len() == 0 {
-        return Err(Failure::new(Exit::BadData, format!("{file} is empty")));
-    }
-    if arguments.format.or_else(|| by_name(&arguments.file)).is_none() {
-        let what_to_do = "its name does not tell how its rows are written; it must end with .csv or .ndjson";
-        return Err(Failure::new(Exit::Usage, format!("{file}: {what_to_do}")));
-    }
-    Ok(())
-}
-
 /// Sends a file and returns the node's report.
 ///
 /// # Errors
 /// Of the file, the node or the way to it.
-pub async fn upload(client: &Client, arguments: &ImportArguments) -> Result<Value, Failure> {
-    let format = arguments.format.or_else(|| by_name(&arguments.file));
-    let format = format.ok_or_else(|| {
-        Failure::new(Exit::Usage, "the file's name does not tell its format; give --format csv or ndjson")
-    })?;
+pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFile) -> Result<Value, Failure> {
+    let ImportFile { source, format } = file;
     let path = with_query(
         &format!("/v1/buckets/{}/import", escape(arguments.bucket.as_bytes())),
         &[
@@ -210,18 +191,17 @@ pub async fn upload(client: &Client, arguments: &ImportArguments) -> Result<Valu
             ("existing", arguments.resume.then_some("keep")),
         ],
     );
-    let is_piped = arguments.file == Path::new("-");
-    let rejected = arguments.rejected.clone().or_else(|| (!is_piped).then(|| beside(&arguments.file)));
-    send(client, Sending { path, file: &arguments.file, what: &arguments.bucket, plain: arguments.plain, rejected })
-        .await
+    let beside =
+        (!user_file::is_stream(&arguments.file)).then(|| user_file::with_suffix(&arguments.file, ".rejected.csv"));
+    let rejected = arguments.rejected.clone().or(beside);
+    send(client, Sending { path, source, what: &arguments.bucket, plain: arguments.plain, rejected }).await
 }
 
 /// A file on its way to a node.
 pub struct Sending<'f> {
     /// Where it goes.
     pub path: String,
-    /// The file; `-` is standard input.
-    pub file: &'f Path,
+    pub source: Source,
     /// What is sent, beside the bar.
     pub what: &'f str,
     /// No bar: others write to the terminal meanwhile.
@@ -235,16 +215,7 @@ pub struct Sending<'f> {
 /// # Errors
 /// Of the file, the node or the way to it.
 pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
-    let Sending { path, file, what, plain, rejected } = sending;
-    let (reader, len): (Box<dyn Read + Send>, Option<u64>) = if file == Path::new("-") {
-        (Box::new(io::stdin()), None)
-    } else {
-        let failed = |error: io::Error| Failure::io(file.display(), &error);
-        let opened = File::open(file).map_err(failed)?;
-        let metadata = opened.metadata().map_err(failed)?;
-        // A pipe with a name has no length.
-        (Box::new(opened), metadata.is_file().then_some(metadata.len()))
-    };
+    let Sending { path, source: Source { reader, len }, what, plain, rejected } = sending;
     let mut progress = Progress::new(len, &format!("sending {what}"), plain);
     let len_text = len.map(|len| len.to_string());
     let mut headers = vec![("accept", NDJSON)];
@@ -254,7 +225,10 @@ pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failur
     // A node of release 0.1.0 tells nothing on the way.
     let report = if tells {
         progress.counts_rows(&format!("storing {what}"));
-        follow(answer, &mut progress, Rejected { file: rejected, rows: None }).await
+        let mut rejected = Rejected { file: rejected, rows: None };
+        let report = follow(answer, &mut progress, &mut rejected).await;
+        rejected.end();
+        report
     } else {
         answer.json().await
     };
@@ -263,7 +237,7 @@ pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failur
 }
 
 /// Hears of an import until it ends.
-async fn follow(mut answer: Answer, progress: &mut Progress, mut rejected: Rejected) -> Result<Value, Failure> {
+async fn follow(mut answer: Answer, progress: &mut Progress, rejected: &mut Rejected) -> Result<Value, Failure> {
     let mut ready = Vec::new();
     while let Some(piece) = answer.piece().await? {
         ready.extend_from_slice(&piece);
@@ -280,7 +254,6 @@ async fn follow(mut answer: Answer, progress: &mut Progress, mut rejected: Rejec
             } else if let Some(problem) = word.get("problem") {
                 return Err(client::refused(problem));
             } else if let Some(report) = word.get_mut("report") {
-                rejected.end();
                 return Ok(report.take());
             }
         }
@@ -291,17 +264,10 @@ async fn follow(mut answer: Answer, progress: &mut Progress, mut rejected: Rejec
     ))
 }
 
-/// `parts.csv` → `parts.csv.rejected.csv`
-fn beside(file: &Path) -> PathBuf {
-    let mut name = file.to_owned().into_os_string();
-    name.push(".rejected.csv");
-    name.into()
-}
-
 /// The file of rows that are not stored. It is made for the first one.
 struct Rejected {
     file: Option<PathBuf>,
-    rows: Option<csv::Writer<File>>,
+    rows: Option<csv::Writer<Output>>,
 }
 
 impl Rejected {
@@ -317,7 +283,8 @@ impl Rejected {
         let record = ["line", "column", "reason", "row"];
         let written = match &mut self.rows {
             Some(rows) => rows.write_record(record.map(text)),
-            None => csv::Writer::from_path(file).and_then(|mut rows| {
+            None => Output::create(file, Privacy::Public).map_err(csv::Error::from).and_then(|output| {
+                let mut rows = csv::Writer::from_writer(output);
                 rows.write_record(record)?;
                 rows.write_record(record.map(text))?;
                 self.rows = Some(rows);
@@ -330,9 +297,9 @@ impl Rejected {
         }
     }
 
-    fn end(&mut self) {
-        if let (Some(rows), Some(file)) = (&mut self.rows, &self.file) {
-            match rows.flush() {
+    fn end(self) {
+        if let (Some(rows), Some(file)) = (self.rows, self.file) {
+            match rows.into_inner().map_err(csv::IntoInnerError::into_error).and_then(Output::finish) {
                 Ok(()) => output::note(format_args!("rows that are not stored, with the reasons: {}", file.display())),
                 Err(error) => output::note(format_args!("rejected rows are not kept: {}: {error}", file.display())),
             }
@@ -430,7 +397,7 @@ impl Progress {
 /// Runs `ringfort export`.
 ///
 /// # Errors
-/// Of the file, the node or the way to it. A file is whole or not there.
+/// Of the file, the node or the way to it.
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
     let by_reader = arguments.reader.map(|_| FileFormat::Csv);
     let by_file = || arguments.file.as_deref().and_then(by_name);
@@ -444,38 +411,63 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
             ("separator", arguments.separator.as_deref()),
         ],
     );
-    let answer = client.send(Method::GET, &path, &[], full("")).await?;
-    receive(answer, arguments.file.as_deref(), &format!("exporting {}", arguments.bucket), 0o666).await
+    let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
+    let compressor = compressed::named_by(file);
+    if let Some(other) = compressor.filter(|compressor| *compressor != "gzip") {
+        let advice = format!("Ringfort does not write {other}; name the file .gz, or pipe the export into {other}");
+        return Err(Failure::new(Exit::Usage, format!("{}: {advice}", file.display())));
+    }
+    let what = &format!("exporting {}", arguments.bucket);
+    receive(client, Receiving { path: &path, file, what, privacy: Privacy::Public, gzip: compressor.is_some() }).await
 }
 
-/// Writes an answer into a file that may be open to so many, or to standard output.
+/// A file on its way from a node.
+pub struct Receiving<'f> {
+    /// The route that it comes from.
+    pub path: &'f str,
+    pub file: &'f Path,
+    /// The text beside the bar.
+    pub what: &'f str,
+    pub privacy: Privacy,
+    /// Whether to compress it here.
+    pub gzip: bool,
+}
+
+/// Downloads into a file, or to standard output.
 ///
 /// # Errors
-/// Of the file, the node or the way to it. A file is whole or not there.
-pub async fn receive(mut answer: Answer, file: Option<&Path>, what: &str, mode: u32) -> Done {
+/// Of the file, the node or the way to it.
+pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
+    let Receiving { path, file, what, privacy, gzip } = receiving;
+    let is_stdout = user_file::is_stdout(file);
+    let name = if is_stdout { "standard output".to_owned() } else { file.display().to_string() };
+    let failed = |error: io::Error| Failure::io(&name, &error);
+    // Before the request, because opening a named pipe waits for its reader.
+    let mut to = Output::create(file, privacy).map_err(failed)?;
+    let mut answer = client.send(Method::GET, path, &[], full("")).await?;
     if !answer.head.status.is_success() {
-        answer.bytes().await?;
-        return Ok(());
+        return answer.bytes().await.map(drop);
     }
-    let Some(file) = file.filter(|file| *file != Path::new("-")) else {
-        while let Some(piece) = answer.piece().await? {
-            output::raw(&piece).map_err(|error| Failure::io("standard output", &error))?;
-        }
-        return Ok(());
+    // An encoder that wrote to the file would end it when dropped, and a broken download would look complete.
+    let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
+    let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
+    let mut write = |bytes: &[u8]| {
+        progress.iter_mut().for_each(|progress| progress.sent(bytes.len()));
+        // `raw` escapes what a terminal would act on.
+        if is_stdout { output::raw(bytes) } else { to.write_all(bytes) }
     };
-    let failed = |error: io::Error| Failure::io(file.display(), &error);
-    let mut begun = file.to_owned().into_os_string();
-    begun.push(".part");
-    let begun = PathBuf::from(begun);
-    let mut to = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&begun).map_err(failed)?;
-    let mut progress = Progress::new(None, what, false);
     while let Some(piece) = answer.piece().await? {
-        progress.sent(piece.len());
-        to.write_all(&piece).map_err(failed)?;
+        let written = match &mut encoder {
+            Some(encoder) => encoder.write_all(&piece).and_then(|()| write(&std::mem::take(encoder.get_mut()))),
+            None => write(&piece),
+        };
+        written.map_err(failed)?;
     }
-    to.sync_all().map_err(failed)?;
-    std::fs::rename(&begun, file).map_err(failed)?;
-    progress.bar.finish_and_clear();
-    output::note(format_args!("{} bytes written to {}", progress.bar.position(), file.display()));
+    encoder.map_or(Ok(()), |encoder| write(&encoder.finish()?)).map_err(failed)?;
+    to.finish().map_err(failed)?;
+    if let Some(Progress { bar, .. }) = progress {
+        bar.finish_and_clear();
+        output::note(format_args!("{} bytes written to {name}", bar.position()));
+    }
     Ok(())
 }

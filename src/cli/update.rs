@@ -8,6 +8,7 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::base::exit::Exit;
+use crate::base::{rng, user_file};
 use crate::cli::client::{Client, full};
 use crate::cli::cluster::{cell, rows};
 use crate::cli::output;
@@ -27,9 +28,9 @@ const SILENT_MAX: u32 = 120;
 pub enum UpdateCommand {
     /// Update all machines, one after the other
     Apply {
-        /// The signed file, or the address of a vendor's list of releases [default: the list that `update_url` names]
+        /// The signed file (`-` reads standard input), or the address of a vendor's list of releases [default: the list that `update_url` names]
         #[arg(value_name = "FILE|URL")]
-        from: Option<String>,
+        from: Option<PathBuf>,
         /// Return at once, without waiting for the machines
         #[arg(long)]
         no_wait: bool,
@@ -75,16 +76,15 @@ async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
     client.ask(Method::POST, &format!("/v1/update/{order}")).await
 }
 
-async fn apply(client: &Client, from: Option<&str>) -> Result<Value, Failure> {
+async fn apply(client: &Client, from: Option<&Path>) -> Result<Value, Failure> {
     let Some(from) = from else { return order(client, "fetch").await };
-    let path = if from.starts_with("https://") || from.starts_with("http://") {
-        download(from.to_owned()).await?
-    } else {
-        PathBuf::from(from)
+    let path = match from.to_str().filter(|from| from.starts_with("https://") || from.starts_with("http://")) {
+        Some(url) => download(url.to_owned()).await?,
+        None => from.to_owned(),
     };
-    let bytes = std::fs::read(&path).map_err(|error| Failure::io(path.display(), &error))?;
+    let bytes = user_file::read(&path).map_err(|error| Failure::io(path.display(), &error))?;
     let sent = client.send(Method::POST, "/v1/update", &[], full(bytes)).await?.json().await;
-    if Path::new(from) != path {
+    if from != path {
         let _gone = std::fs::remove_file(path);
     }
     sent
@@ -94,7 +94,9 @@ async fn apply(client: &Client, from: Option<&str>) -> Result<Value, Failure> {
 async fn download(url: String) -> Result<PathBuf, Failure> {
     let config = RunArguments::default().load()?;
     let (proxy, authorities) = config.way_out();
-    let to = std::env::temp_dir().join(format!("ringfort-update-{}", std::process::id()));
+    // Another user could put a link under a name that can be guessed.
+    let name = rng::u128().map_err(|error| Failure::io("naming a temporary file", &error))?;
+    let to = std::env::temp_dir().join(format!("ringfort-update-{name:032x}"));
     let path = to.clone();
     let vendor = Vendor { url, proxy, authorities };
     let fetched =

@@ -107,8 +107,8 @@ impl Node {
     /// What is wrong with it, or why it cannot be now.
     pub async fn offer_release(&self, caller: &Caller, pieces: Pieces, waits: bool) -> Result<UpdateView, NodeError> {
         let _alone = self.0.updates.receiving.lock().await;
-        let file = self.receive(pieces).await?;
-        self.offer_received(caller, file, waits).await
+        self.receive(pieces).await?;
+        self.offer_received(caller, waits).await
     }
 
     /// Takes the newest release from the vendor's list; none where this machine runs it.
@@ -123,11 +123,10 @@ impl Node {
         let incoming = self.incoming().await?;
         let fetched = worker::block(RECEIVING, move || {
             let to = incoming.join("upload");
-            let found = vendor.fetch(release::own(), &to).map_err(NodeError::Unsuitable)?;
-            found.map(|_release| about(&to).map_err(io_error)).transpose()
+            vendor.fetch(release::own(), &to).map_err(NodeError::Unsuitable)
         });
         match fetched.await? {
-            Some(file) => Ok(Some(self.offer_received(caller, file, waits).await?)),
+            Some(_release) => Ok(Some(self.offer_received(caller, waits).await?)),
             None => Ok(None),
         }
     }
@@ -166,11 +165,11 @@ impl Node {
         .await
     }
 
-    async fn receive(&self, mut pieces: Pieces) -> Result<ReleaseFile, NodeError> {
+    async fn receive(&self, mut pieces: Pieces) -> Result<(), NodeError> {
         let incoming = self.incoming().await?;
         let path = incoming.join("upload");
         let mut file = worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
-        let (mut bytes, mut hash) = (0, Sha256::new());
+        let mut bytes = 0;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(io_error)?;
             bytes += piece.len() as u64;
@@ -178,16 +177,15 @@ impl Node {
                 let max = RELEASE_FILE_BYTES_MAX >> 20;
                 return Err(NodeError::Unsuitable(format!("a release has {max} MiB at most; nothing was changed")));
             }
-            (file, hash) = worker::block(RECEIVING, move || {
-                hash.update(&piece);
-                file.write_all(&piece).map(|()| (file, hash)).map_err(io_error)
-            })
-            .await?;
+            file = worker::block(RECEIVING, move || file.write_all(&piece).map(|()| file).map_err(io_error)).await?;
         }
-        Ok(ReleaseFile { bytes, sha256: hash.finalize().into() })
+        Ok(())
     }
 
-    async fn offer_received(&self, caller: &Caller, file: ReleaseFile, waits: bool) -> Result<UpdateView, NodeError> {
+    async fn offer_received(&self, caller: &Caller, waits: bool) -> Result<UpdateView, NodeError> {
+        let upload = slots::directory(&self.0.data_dir, "incoming").join("upload");
+        let strip = move || archive::strip_outer_gzip(&upload).and_then(|()| about(&upload)).map_err(io_error);
+        let file = worker::block(RECEIVING, strip).await?;
         let release =
             self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
         let command = UpdateCommand::Offer { release: release.clone(), file, at_ms: time::wall_ms(), waits };

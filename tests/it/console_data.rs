@@ -860,7 +860,8 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
     assert!(imported.text().contains("28,298 rows read, 28,298 written"), "{}", imported.text());
     assert!(page(&client, "/data/l/about").await.contains("<dt>Columns</dt>"));
     assert_eq!(stored(&client, "l", b"EDDF").await.json()["icao"], "EDDF");
-    let again = upload(&client, "/data/l/import", "icao", "airports.csv", &file).await;
+    let packed = std::process::Command::new("gzip").arg("-c").arg(crate::support::airports()).output().unwrap().stdout;
+    let again = upload(&client, "/data/l/import", "icao", "airports.csv.gz", &packed).await;
     assert!(again.text().contains("0 written, 28,298 were there already"));
     let listed = keys_of(&page(&client, "/data/l?prefix=EDD").await);
     assert!(listed.contains(&b"EDDF".to_vec()) && listed.iter().all(|key| key.starts_with(b"EDD")), "{listed:?}");

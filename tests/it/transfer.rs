@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use crate::support::{Ended, Node, Reply, airports, call, ringfort_in};
 
+mod paths;
+
 const ROWS: u64 = 28_298;
 
 async fn start(dir: &tempfile::TempDir) -> Node {

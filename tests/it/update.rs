@@ -163,3 +163,23 @@ async fn a_machine_that_loses_power_at_any_moment_comes_back_with_one_of_both_re
         }
     }
 }
+
+#[tokio::test]
+async fn a_release_that_was_gzipped_again_is_taken_from_a_pipe_and_a_repacked_one_is_explained() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = machine(dir.path()).await;
+    release(dir.path(), "9.0.0", "");
+    let apply = |filter: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("< signed.tar.gz {filter} | \"$0\" update apply --no-wait -"), BINARY]);
+        shell.env("RINGFORT_DATA", &node.data).current_dir(dir.path());
+        crate::support::ended(shell)
+    };
+    for (filter, cause) in [("gunzip", "unpacked on its way"), ("gunzip | gzip", "packed again")] {
+        let refused = apply(filter);
+        assert!(refused.code == 65 && refused.err.contains(cause), "{refused:?}");
+    }
+    let taken = apply("gzip | gzip");
+    assert_eq!(taken.code, 0, "{taken:?}");
+    assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], "9.0.0");
+}

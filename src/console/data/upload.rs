@@ -1,10 +1,12 @@
 //! `/data/{bucket}/import`: a file from a form.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::{Request, State};
 
+use crate::base::compressed;
 use crate::base::limits::IMPORT_STALL_TIMEOUT;
 use crate::console::data::about::PageNotes;
 use crate::console::data::imports::Imports;
@@ -80,7 +82,7 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
     if fields.file_name.is_empty() {
         return Err("Choose a file first. Nothing was changed.");
     }
-    let ending = fields.file_name.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
+    let ending = compressed::inner_extension(Path::new(&fields.file_name)).unwrap_or_default();
     let format = match (fields.text("format"), ending.as_str()) {
         ("csv", _) | ("", "csv" | "tsv" | "txt") => Format::Csv,
         ("ndjson", _) | ("", "ndjson" | "jsonl" | "json") => Format::Ndjson,

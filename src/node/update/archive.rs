@@ -2,24 +2,43 @@
 //! signature covers the name, so that no file passes for another release. How the file is called on its way does not matter.
 
 use std::fs::{File, Permissions};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Read, Seek};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
 
-use flate2::read::GzDecoder;
+use flate2::read::{GzDecoder, MultiGzDecoder};
 use self_update::{Extract, VerifyingKey, verify_signature};
 
-use crate::base::release;
+use crate::base::compressed::{GZIP_MAGIC, LAYERS_MAX};
+use crate::base::limits::RELEASE_FILE_BYTES_MAX;
+use crate::base::{compressed, release};
 use crate::node::diagnostics::status::TARGET;
 
 /// Bytes of a name in the head of a tar entry, which begins with it.
 const NAME_BYTES: usize = 100;
 /// Unpacked; a program of ours has a tenth of that.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
-/// Where a tar file says that it is one.
-const TAR_MAGIC_AT: u64 = 257;
 const IS_NONE: &str = "this file is no release of Ringfort";
+
+/// Removes the gzip that was put around a release on its way. The innermost layer stays, because it carries the signature.
+///
+/// # Errors
+/// Of the disk. [`unpack`] reports what is wrong with the file.
+pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
+    let inner = upload.with_extension("inner");
+    for _ in 1..LAYERS_MAX {
+        let content = || File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX));
+        if !compressed::head(content()?).is_ok_and(|head| head.starts_with(GZIP_MAGIC)) {
+            break;
+        }
+        match io::copy(&mut content()?, &mut File::create(&inner)?) {
+            Err(error) if error.raw_os_error().is_some() => return Err(error),
+            Ok(_) | Err(_) => fs::rename(&inner, upload)?,
+        }
+    }
+    Ok(())
+}
 
 /// Checks the file `upload` in `directory`, gives it its name, and puts its program beside it. Returns the release.
 ///
@@ -37,7 +56,7 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
     fs::rename(upload, &path).map_err(failed)?;
     verify_signature(&path, keys).map_err(|error| {
         let is_signed = error.to_string().contains("no matching key");
-        let why = if is_signed { "its signature is of no key that this machine trusts" } else { "it is not signed" };
+        let why = if is_signed { "its signature is of no key that this machine trusts" } else { "it is not signed, or it was unpacked and packed again, which removes the signature; use the vendor's own file" };
         format!("release {release} is not taken: {why}")
     })?;
     let extracted = Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
@@ -56,18 +75,17 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
 fn name_in(path: &Path) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
     let mut file = File::open(path).map_err(unreadable)?;
-    let mut magic = [0; 2];
-    let is_packed = file.read_exact(&mut magic).is_ok() && magic == [0x1f, 0x8b];
-    if !is_packed {
-        return Err(if is_tar(&mut file) {
+    let head = compressed::head(&file).map_err(unreadable)?;
+    if !head.starts_with(GZIP_MAGIC) {
+        return Err(if compressed::is_tar(&head) {
             "this file was unpacked on its way, which took its signature: some browsers do that; download it again with \"Save \
              link as\", or with another browser"
                 .to_owned()
         } else {
-            IS_NONE.to_owned()
+            compressed::advice(&head).map_or_else(|| IS_NONE.to_owned(), |advice| format!("{IS_NONE}: {advice}"))
         });
     }
-    file.seek(SeekFrom::Start(0)).map_err(unreadable)?;
+    file.rewind().map_err(unreadable)?;
     let mut unpacked = GzDecoder::new(file);
     let damaged = |error: io::Error| {
         let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
@@ -81,11 +99,6 @@ fn name_in(path: &Path) -> Result<String, String> {
     let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
     let is_ours = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
     if is_ours && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(IS_NONE.to_owned()) }
-}
-
-fn is_tar(file: &mut File) -> bool {
-    let mut magic = [0; 5];
-    file.seek(SeekFrom::Start(TAR_MAGIC_AT)).and_then(|_| file.read_exact(&mut magic)).is_ok() && magic == *b"ustar"
 }
 
 fn release_of(name: &str) -> Result<String, String> {

@@ -6,6 +6,8 @@ use std::io::{BufRead, Read};
 
 use encoding_rs::{Decoder, DecoderResult, UTF_8, UTF_16LE};
 
+use crate::base::compressed;
+
 /// Bytes read and decoded at a time.
 const PIECE_BYTES: usize = 64 * 1024;
 
@@ -34,12 +36,12 @@ impl Encoding {
 }
 
 /// What a file begins with when it is no text, and what to do with it.
-const NO_TEXT: [(&[u8], &str); 5] = [
-    (b"PK\x03\x04", "this is a workbook or an archive, not text; open it and save it as \"CSV UTF-8\""),
+const NO_TEXT: [(&[u8], &str); 2] = [
+    (
+        b"PK\x03\x04",
+        "this is a workbook or a zip archive; save a workbook as \"CSV UTF-8\", unpack an archive (`unzip`)",
+    ),
     (b"\xd0\xcf\x11\xe0", "this is an old workbook, not text; open it and save it as \"CSV UTF-8\""),
-    (b"\x1f\x8b", "this file is compressed; unpack it first (`gunzip`)"),
-    (b"\x28\xb5\x2f\xfd", "this file is compressed; unpack it first (`unzstd`)"),
-    (b"BZh", "this file is compressed; unpack it first (`bunzip2`)"),
 ];
 
 /// A file as UTF-8 text, without the mark that it may begin with.
@@ -82,6 +84,9 @@ impl<R: Read> Text<R> {
         text.read_piece()?;
         if let Some((_, what_to_do)) = NO_TEXT.iter().find(|(begin, _)| text.raw.starts_with(begin)) {
             return Err(refused((*what_to_do).to_owned()));
+        }
+        if let Some(advice) = compressed::advice(&text.raw) {
+            return Err(refused(advice));
         }
         text.is_marked = encoding_rs::Encoding::for_bom(&text.raw).is_some();
         // Letters of two bytes each, the upper ones zero: nothing else looks like this.

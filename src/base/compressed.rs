@@ -1,0 +1,144 @@
+//! Reads files that were compressed on their way. The content decides, because browsers and mail gateways add and remove
+//! gzip without changing a file's name.
+
+use std::cell::Cell;
+use std::io;
+use std::io::{Cursor, Read};
+use std::path::Path;
+use std::rc::Rc;
+
+use flate2::read::MultiGzDecoder;
+
+/// The first bytes of a gzip file.
+pub const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+/// Layers of gzip that are removed. A gzip file can contain itself.
+pub const LAYERS_MAX: usize = 4;
+/// Where a tar archive has its magic number.
+const TAR_MAGIC_AT: usize = 257;
+/// Enough bytes to recognise every format.
+const HEAD_BYTES: u64 = 512;
+/// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep a node busy for days.
+const EXPANSION_MAX: u64 = 1100;
+/// Up to this size a file may expand by any factor.
+const EXPANSION_FREE_BYTES: u64 = 64 << 20;
+
+/// Magic number, file extension, name, and the command that unpacks it.
+const FORMATS: [(&[u8], &str, &str, &str); 7] = [
+    (GZIP_MAGIC, "gz", "gzip", "gunzip"),
+    (b"PK\x03\x04", "zip", "zip", "unzip"),
+    (b"\xfd7zXZ\0", "xz", "xz", "unxz"),
+    (b"\x28\xb5\x2f\xfd", "zst", "zstd", "unzstd"),
+    (b"BZh", "bz2", "bzip2", "bunzip2"),
+    (b"\x04\x22\x4d\x18", "lz4", "lz4", "unlz4"),
+    (b"7z\xbc\xaf\x27\x1c", "7z", "7z", "7z x"),
+];
+
+/// The plain content of a file that may be gzip.
+///
+/// # Errors
+/// As [`gunzipped`]; `InvalidData` with [`advice`] for other compressors and for archives.
+pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let (head, whole) = peek(gunzipped(reader)?)?;
+    advice(&head).map_or(Ok(whole), |advice| Err(io::Error::new(io::ErrorKind::InvalidData, advice)))
+}
+
+/// Removes up to [`LAYERS_MAX`] layers of gzip and passes any other content through.
+///
+/// # Errors
+/// The file cannot be read, or its gzip data is cut off (`UnexpectedEof`) or damaged. Later reads fail in the same way.
+pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let file_bytes = Rc::new(Cell::new(0));
+    let (mut head, mut whole) = peek(Counted { reader, bytes: Rc::clone(&file_bytes) })?;
+    for _ in 0..LAYERS_MAX {
+        if head.starts_with(GZIP_MAGIC) {
+            let decoder = MultiGzDecoder::new(whole);
+            (head, whole) = peek(Layer { decoder, bytes: 0, file_bytes: Rc::clone(&file_bytes) })?;
+        }
+    }
+    Ok(whole)
+}
+
+/// What to tell the user if these are the first bytes of a compressed file or an archive.
+#[must_use]
+pub fn advice(head: &[u8]) -> Option<String> {
+    if is_tar(head) {
+        return Some("this file is a tar archive; unpack it first (`tar -xf`)".to_owned());
+    }
+    let (.., name, command) = FORMATS.iter().find(|(magic, ..)| head.starts_with(magic))?;
+    Some(format!("this file is compressed with {name}; unpack it first (`{command}`)"))
+}
+
+/// Whether these are the first bytes of a POSIX or GNU tar archive.
+#[must_use]
+pub fn is_tar(head: &[u8]) -> bool {
+    head.get(TAR_MAGIC_AT..).is_some_and(|magic| magic.starts_with(b"ustar\0") || magic.starts_with(b"ustar  \0"))
+}
+
+/// The compressor that a file's name stands for: `gzip` for `a.csv.gz`.
+#[must_use]
+pub fn named_by(path: &Path) -> Option<&'static str> {
+    let extension = path.extension()?;
+    FORMATS.iter().find(|(_, known, ..)| extension.eq_ignore_ascii_case(known)).map(|(_, _, name, _)| *name)
+}
+
+/// The extension before those of compressors, in lower case: `csv` for `A.CSV.gz`.
+#[must_use]
+pub fn inner_extension(mut path: &Path) -> Option<String> {
+    while named_by(path).is_some() {
+        path = Path::new(path.file_stem()?);
+    }
+    Some(path.extension()?.to_string_lossy().to_ascii_lowercase())
+}
+
+/// Reads enough bytes to recognise a format.
+///
+/// # Errors
+/// Of the reader.
+pub fn head(reader: impl Read) -> io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    reader.take(HEAD_BYTES).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// The first bytes, and a reader that still includes them.
+fn peek<'a>(mut reader: impl Read + 'a) -> io::Result<(Vec<u8>, Box<dyn Read + 'a>)> {
+    let head = head(&mut reader)?;
+    Ok((head.clone(), Box::new(Cursor::new(head).chain(reader))))
+}
+
+struct Counted<R> {
+    reader: R,
+    bytes: Rc<Cell<u64>>,
+}
+
+impl<R: Read> Read for Counted<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.reader.read(to).inspect(|len| self.bytes.update(|bytes| bytes + *len as u64))
+    }
+}
+
+/// One layer of gzip, with errors that a user understands.
+struct Layer<R> {
+    decoder: MultiGzDecoder<R>,
+    /// Bytes that came out of this layer, and bytes that were read from the file.
+    bytes: u64,
+    file_bytes: Rc<Cell<u64>>,
+}
+
+impl<R: Read> Read for Layer<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let len = self.decoder.read(to).map_err(|error| {
+            let causes = [(io::ErrorKind::UnexpectedEof, "cut off"), (io::ErrorKind::InvalidInput, "damaged")];
+            match causes.into_iter().find(|(kind, _)| *kind == error.kind()) {
+                Some((kind, cause)) => io::Error::new(kind, format!("the gzip data is {cause}; copy the file again")),
+                None => error,
+            }
+        })?;
+        self.bytes += len as u64;
+        if self.bytes > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX)) {
+            let advice = format!("this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, advice));
+        }
+        Ok(len)
+    }
+}

@@ -1,0 +1,277 @@
+//! Opens the files that a user names on the command line, the way Unix tools do: `-`, `/dev/stdout`, pipes, devices and
+//! symbolic links all work. The files that a node reads have stricter rules, in [`super::file`].
+
+use std::fs::{File, Metadata, Permissions, TryLockError};
+use std::io::{Read, Seek, Write};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::file::Privacy;
+
+/// Linux's limits on the length of a file name and of a chain of symbolic links.
+const NAME_BYTES_MAX: usize = 255;
+const LINKS_MAX: usize = 40;
+
+/// The inherited descriptor that a path names.
+fn descriptor(path: &Path) -> Option<usize> {
+    let standard = ["/dev/stdin", "/dev/stdout", "/dev/stderr"].iter().position(|name| path == Path::new(name));
+    standard.or_else(|| {
+        let number = ["/dev/fd", "/proc/self/fd"].iter().find_map(|dir| path.strip_prefix(dir).ok())?;
+        number.to_str()?.parse().ok()
+    })
+}
+
+/// Opening a standard stream by its name would lose its position, and fails for a socket or another user's pipe.
+fn duplicate(stream: impl AsFd) -> io::Result<File> {
+    stream.as_fd().try_clone_to_owned().map(File::from)
+}
+
+fn directory_error() -> io::Error {
+    io::Error::new(io::ErrorKind::IsADirectory, "it is a directory; name a file")
+}
+
+/// Whether an output path means standard output. A command then prints nothing else there.
+#[must_use]
+pub fn is_stdout(path: &Path) -> bool {
+    path == Path::new("-") || descriptor(path) == Some(1)
+}
+
+/// Whether a path names a descriptor, a pipe or a device, so that no other file belongs beside it.
+#[must_use]
+pub fn is_stream(path: &Path) -> bool {
+    let is_special = fs::metadata(path).is_ok_and(|about| !about.is_file() && !about.is_dir());
+    path == Path::new("-") || descriptor(path).is_some() || is_special
+}
+
+/// Appends a suffix to a file's name. A name that would become too long is shortened and stays unique.
+#[must_use]
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    if name.len() + suffix.len() > NAME_BYTES_MAX {
+        let text = name.to_string_lossy();
+        let (start, _rest) = text.split_at(text.floor_char_boundary(NAME_BYTES_MAX / 2));
+        name = format!("{start}-{:016x}", xxh3_64(name.as_bytes())).into();
+    }
+    name.push(suffix);
+    path.with_file_name(name)
+}
+
+/// Opens a file for reading; `-` is standard input.
+///
+/// # Errors
+/// It cannot be opened or is a directory.
+pub fn open(path: &Path) -> io::Result<File> {
+    let is_stdin = path == Path::new("-") || descriptor(path) == Some(0);
+    let file = if is_stdin { duplicate(io::stdin()) } else { File::open(path) }?;
+    if file.metadata()?.is_dir() { Err(directory_error()) } else { Ok(file) }
+}
+
+/// Reads a whole file.
+///
+/// # Errors
+/// As [`open`], or it cannot be read.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open(path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Writes a whole file.
+///
+/// # Errors
+/// As [`Output::create`], or it cannot be written.
+pub fn write(path: &Path, bytes: &[u8], privacy: Privacy) -> io::Result<()> {
+    let mut output = Output::create(path, privacy)?;
+    output.write_all(bytes)?;
+    output.finish()
+}
+
+/// Writes a secret without overwriting anything. An empty file, as `mktemp` makes it, counts as new.
+///
+/// # Errors
+/// As [`write()`], or the file has content.
+pub fn write_new_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    if !is_stream(path) && fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() > 0) {
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the file exists; remove it or name another"));
+    }
+    write(path, bytes, Privacy::Secret)
+}
+
+/// A file that a command writes. Where its directory allows it, a regular file changes only at [`Output::finish`].
+pub struct Output {
+    file: File,
+    kind: Kind,
+}
+
+enum Kind {
+    Stream,
+    /// A regular file that cannot be replaced. It keeps its old content until the first write.
+    InPlace {
+        is_emptied: bool,
+    },
+    Staged {
+        part: PathBuf,
+        target: PathBuf,
+    },
+}
+
+impl Output {
+    /// Opens a file for writing; `-` is standard output.
+    ///
+    /// # Errors
+    /// It cannot be written or is a directory.
+    pub fn create(path: &Path, privacy: Privacy) -> io::Result<Self> {
+        let target = follow_links(path)?;
+        let stream = |file| Self { file, kind: Kind::Stream };
+        match descriptor(&target) {
+            _ if is_stdout(&target) => return duplicate(io::stdout()).map(stream),
+            Some(2) => return duplicate(io::stderr()).map(stream),
+            _ if is_kernel_link(&target) => return File::options().append(true).open(&target).map(stream),
+            _ if target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/") => return Err(directory_error()),
+            _ => {}
+        }
+        let file = match open_exactly(&target, OFlags::WRONLY, 0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Self::stage(target, privacy, None),
+            opened => opened?,
+        };
+        let old = file.metadata()?;
+        if !old.is_file() {
+            return Ok(stream(file));
+        }
+        match Self::stage(target, privacy, Some(&old)) {
+            Err(error)
+                if [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem].contains(&error.kind()) =>
+            {
+                restrict(&file, privacy)?;
+                Ok(Self { file, kind: Kind::InPlace { is_emptied: false } })
+            }
+            staged => staged,
+        }
+    }
+
+    /// Creates `TARGET.part`, in the place of one that an interrupted command left.
+    fn stage(target: PathBuf, privacy: Privacy, old: Option<&Metadata>) -> io::Result<Self> {
+        let part = with_suffix(&target, ".part");
+        let left = open_exactly(&part, OFlags::RDONLY | OFlags::NONBLOCK, 0);
+        if left.is_ok_and(|left| matches!(left.try_lock(), Err(TryLockError::WouldBlock))) {
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another command is writing this file"));
+        }
+        let _none = fs::remove_file(&part);
+        let mode = if privacy == Privacy::Secret || old.is_some() { 0o600 } else { 0o666 };
+        let file = open_exactly(&part, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)?;
+        let _unsupported = file.try_lock();
+        let output = Self { file, kind: Kind::Staged { part, target } };
+        if let Some(old) = old.filter(|_| privacy == Privacy::Public) {
+            fchown(&output.file, Some(old.uid()), Some(old.gid()))?;
+            output.file.set_permissions(Permissions::from_mode(old.mode() & 0o777))?;
+        }
+        Ok(output)
+    }
+
+    fn empty_once(&mut self) -> io::Result<()> {
+        if let Kind::InPlace { is_emptied: is_emptied @ false } = &mut self.kind {
+            self.file.set_len(0)?;
+            *is_emptied = true;
+        }
+        Ok(())
+    }
+
+    /// Makes a regular file durable under its name.
+    ///
+    /// # Errors
+    /// Of the disk.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.empty_once()?;
+        if !matches!(self.kind, Kind::Stream) {
+            self.file.sync_all()?;
+        }
+        let Kind::Staged { part, target } = &self.kind else { return Ok(()) };
+        match fs::rename(part, target) {
+            // The target is a mount point, such as a single file in a container.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                let mut mounted = open_exactly(target, OFlags::WRONLY | OFlags::TRUNC, 0)?;
+                let _not_the_owner = mounted.set_permissions(self.file.metadata()?.permissions());
+                self.file.rewind()?;
+                io::copy(&mut self.file, &mut mounted)?;
+                return mounted.sync_all();
+            }
+            renamed => renamed?,
+        }
+        // A directory may be writable and not readable, and some network file systems cannot sync one.
+        let _best_effort = File::open(directory_of(target)).and_then(|directory| directory.sync_all());
+        self.kind = Kind::Stream;
+        Ok(())
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.empty_once()?;
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        if let Kind::Staged { part, .. } = &self.kind {
+            let _gone = fs::remove_file(part);
+        }
+    }
+}
+
+/// Keeps a secret out of a file that everybody can read.
+fn restrict(file: &File, privacy: Privacy) -> io::Result<()> {
+    let is_open = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
+    if is_open && file.set_permissions(Permissions::from_mode(0o600)).is_err() {
+        let advice = "every user can read this file; its owner must run `chmod o-r` on it first";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
+    }
+    Ok(())
+}
+
+/// Fails if somebody has put a symbolic link there since [`follow_links`] looked.
+fn open_exactly(path: &Path, flags: OFlags, mode: u32) -> io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::from_raw_mode(mode))?.into())
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Only the kernel can follow a link such as `/proc/1/fd/1`, which may lead to a pipe.
+fn is_kernel_link(path: &Path) -> bool {
+    descriptor(path).is_some() || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
+}
+
+/// The file that a chain of symbolic links ends at. It need not exist.
+fn follow_links(path: &Path) -> io::Result<PathBuf> {
+    let (mut path, mut strangers) = (path.to_owned(), Vec::new());
+    for _ in 0..LINKS_MAX {
+        let link = fs::symlink_metadata(&path).ok().filter(Metadata::is_symlink);
+        let Some(link) = link.filter(|_| !is_stdout(&path) && !is_kernel_link(&path)) else {
+            // Otherwise the service's user could plant a link and have root overwrite any file.
+            let owner =
+                fs::metadata(&path).or_else(|_new| fs::metadata(directory_of(&path))).map(|about| about.uid()).ok();
+            if strangers.iter().any(|stranger| Some(*stranger) != owner) {
+                let advice = format!("it is another user's link to {}; name that file if you mean it", path.display());
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, advice));
+            }
+            return Ok(path);
+        };
+        strangers.extend(Some(link.uid()).filter(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)));
+        path = directory_of(&path).join(fs::read_link(&path)?);
+    }
+    Err(Errno::LOOP.into())
+}

@@ -1,0 +1,74 @@
+//! A file that a command uploads. It is opened and read only once, because it may be a pipe.
+
+use std::io::{Cursor, Read};
+use std::path::Path;
+
+use crate::base::exit::Exit;
+use crate::base::{compressed, user_file};
+use crate::cli::output::Failure;
+use crate::cli::transfer::{FileFormat, ImportArguments, by_name};
+use crate::node::kv::import::text::Text;
+
+/// Bytes that are read to recognise a format.
+const SAMPLE_BYTES: u64 = 4096;
+
+pub struct Source {
+    pub(super) reader: Box<dyn Read + Send>,
+    /// None for a pipe.
+    pub(super) len: Option<u64>,
+}
+
+impl Source {
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn open(path: &Path) -> Result<Self, Failure> {
+        let file = user_file::open(path).map_err(|error| Failure::io(path.display(), &error))?;
+        let len = file.metadata().ok().filter(|_| !user_file::is_stream(path)).map(|about| about.len());
+        Ok(Self { reader: Box::new(file), len })
+    }
+}
+
+/// A file to import, with its format.
+pub struct ImportFile {
+    pub(super) source: Source,
+    pub(super) format: FileFormat,
+}
+
+impl ImportFile {
+    /// Takes the format from `--format`, else from the extension, else from the first character.
+    ///
+    /// # Errors
+    /// The file cannot be opened, or its format is unknown.
+    pub fn open(arguments: &ImportArguments) -> Result<Self, Failure> {
+        let (path, mut source) = (&arguments.file, Source::open(&arguments.file)?);
+        if let Some(format) = arguments.format.or_else(|| by_name(path)) {
+            return Ok(Self { source, format });
+        }
+        let mut sample = Vec::new();
+        let read = source.reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample);
+        read.map_err(|error| Failure::io(path.display(), &error))?;
+        let format =
+            by_content(&sample).map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
+        if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) {
+            let advice =
+                "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
+            return Err(Failure::new(Exit::Usage, format!("{}: {advice}", path.display())));
+        }
+        source.reader = Box::new(Cursor::new(sample).chain(source.reader));
+        Ok(Self { source, format })
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.source.len == Some(0)
+    }
+}
+
+/// Fails with advice if the sample is not text.
+fn by_content(sample: &[u8]) -> std::io::Result<FileFormat> {
+    let head = compressed::head(compressed::gunzipped(sample)?)?;
+    Text::open(head.as_slice(), None)?;
+    // Skips white space, byte order marks and the zero bytes of UTF-16.
+    let first = head.iter().find(|byte| byte.is_ascii_graphic());
+    Ok(if matches!(first, Some(b'{' | b'[')) { FileFormat::Ndjson } else { FileFormat::Csv })
+}
