@@ -5,13 +5,17 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Instant;
 
+mod compactor;
 pub mod fjall;
+mod guard;
+mod levels;
 pub mod memory;
+mod reclaim;
 pub mod salvage;
 mod voice;
 
 /// Why the index cannot answer.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum IndexError {
     /// A block of it is not what was written. Other keys may still be readable.
     #[error("a part of the index is damaged: {detail}")]
@@ -62,6 +66,8 @@ pub trait Index: Send + Sync + 'static {
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;
     /// Returns when all changes so far are durable in synced tables that the index's manifest lists.
     fn settle(&self, deadline: Instant) -> Result<(), IndexError>;
+    /// While space is short, the index reclaims even small amounts of it.
+    fn set_short_of_space(&self, is_short: bool);
     /// Bytes on disk.
     fn bytes(&self) -> u64;
     /// The files that the next open needs; none where there are none. One that is not there, and is among these afterwards,

@@ -1,4 +1,4 @@
-//! The index on fjall, the only user of that crate.
+//! The index on fjall. Our own thread writes its tables (`compactor`).
 //!
 //! fjall's own journal is thrown away at every open: what it would replay is either in tables already or in our
 //! journal behind the proven position, and measured, a flipped bit in it lost records silently. Its tables, which find
@@ -12,14 +12,19 @@
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use fjall::config::PartitioningPolicy;
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
+use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions};
+use lsm_tree::compaction::Factory;
 use parking_lot::{Condvar, Mutex};
 
 use crate::base::limits::{INDEX_CACHE_BYTES, INDEX_MEMTABLE_BYTES};
 use crate::base::time;
+use crate::store::index::compactor::Compactor;
+use crate::store::index::guard::Guard;
+use crate::store::index::levels::Levels;
 use crate::store::index::{Change, Index, IndexError, Visit, voice};
 
 /// The one keyspace.
@@ -30,11 +35,7 @@ pub const KEYSPACE_DIR: &str = "keyspaces/1";
 pub const CURRENT: &str = "current";
 /// The names of keyspaces.
 const NAMES_DIR: &str = "keyspaces/0";
-/// With two, fjall's first worker hands every compaction back to the queue while the second works on it, and spins.
-const WORKER_THREADS: usize = 1;
-/// Larger than a memtable gets: we rotate it ourselves, so that fjall never asks its worker to. It asks at every write
-/// past the limit; behind a long compaction its queue of 1,000 filled up with such requests, the worker then waited for
-/// a place in the queue that only it empties, and the index stood still.
+/// Larger than a memtable gets: we rotate it ourselves.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
 /// By level, whether a table's block index and filter come in small pieces; the last entry holds for all deeper levels. fjall
 /// begins one level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
@@ -44,10 +45,12 @@ const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Full memtables that wait to be written, and runs of tables that wait to be merged, before writes wait for them: fjall's
 /// own limits.
 const SEALED_MAX: usize = 4;
-const UNORDERED_MAX: usize = 20;
+pub(super) const UNORDERED_MAX: usize = 20;
 
 /// The index on fjall.
 pub struct FjallIndex {
+    /// First, so that its thread ends before the database unlocks the directory.
+    compactor: Compactor,
     database: Database,
     objects: Keyspace,
     /// Only to wait on.
@@ -82,9 +85,12 @@ impl FjallIndex {
 
     fn start(dir: &Path) -> Result<Self, IndexError> {
         voice::listen();
+        let guard = Arc::new(Guard::new(dir));
+        let filter: Arc<dyn Factory> = guard.clone();
         let database = Database::builder(dir)
             .cache_size(INDEX_CACHE_BYTES)
-            .worker_threads(WORKER_THREADS)
+            .worker_threads_unchecked(0)
+            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .manual_journal_persist(true)
             .open()
             .map_err(from_fjall)?;
@@ -99,14 +105,15 @@ impl FjallIndex {
         let next = objects.tree.get_highest_seqno().map_or(0, |highest| highest + 1);
         database.supervisor.seqno.fetch_max(next);
         database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
-        Ok(Self { database, objects, pause: (Mutex::new(()), Condvar::new()) })
+        let compactor = Compactor::spawn(Levels::new(objects.tree.clone(), guard)).map_err(|error| from_io(&error))?;
+        Ok(Self { compactor, database, objects, pause: (Mutex::new(()), Condvar::new()) })
     }
 
     /// Waits where more than a few full memtables are not yet in tables, or tables not yet in order. fjall's own inserts would
     /// do that, and write each change into its journal first, which nobody reads.
     fn await_tables(&self) -> Result<(), IndexError> {
         loop {
-            self.check_worker()?;
+            self.compactor.check()?;
             let tree = &self.objects.tree;
             if tree.sealed_memtable_count() < SEALED_MAX && tree.l0_run_count() < UNORDERED_MAX {
                 return Ok(());
@@ -115,28 +122,26 @@ impl FjallIndex {
         }
     }
 
-    /// fjall's one worker is gone after its first error, and says so only to who writes.
-    fn check_worker(&self) -> Result<(), IndexError> {
-        self.database.persist(PersistMode::Buffer).map_err(from_fjall)
+    /// Hands the active memtable to the compactor.
+    fn seal(&self) {
+        if self.objects.tree.rotate_memtable().is_some() {
+            self.compactor.wake();
+        }
     }
 
     /// The proof: the tree lets go of a sealed memtable once its tables are in the synced list. How far the tables reach proves
     /// nothing, for a compaction drops removals, also the newest one.
     fn settle_looking_every(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
-        self.objects.rotate_memtable().map_err(from_fjall)?;
+        self.seal();
         while self.objects.tree.sealed_memtable_count() > 0 {
-            self.check_worker()?;
+            self.compactor.check()?;
             let left = deadline.saturating_duration_since(time::mono());
             if left.is_zero() {
                 return Err(IndexError::Stalled);
             }
             self.pause.1.wait_for(&mut self.pause.0.lock(), left.min(poll));
         }
-        // Old versions of the tree keep the flushed memtable in memory, and fjall drops them only at the next rotation. Every read
-        // takes the newest version, and a scan holds its own.
-        let tree = &self.objects.tree;
-        let dropped = tree.get_version_history_lock().maintenance(&tree.tree_config().path, lsm_tree::SeqNo::MAX);
-        dropped.map_err(|error| from_lsm(&error))
+        Ok(())
     }
 }
 
@@ -196,7 +201,7 @@ impl Index for FjallIndex {
             };
             supervisor.snapshot_tracker.publish(number);
             if tree.active_memtable().size() >= INDEX_MEMTABLE_BYTES {
-                self.objects.rotate_memtable().map_err(from_fjall)?;
+                self.seal();
                 self.await_tables()?;
             }
         }
@@ -225,6 +230,10 @@ impl Index for FjallIndex {
 
     fn settle(&self, deadline: Instant) -> Result<(), IndexError> {
         self.settle_looking_every(SETTLE_POLL, deadline)
+    }
+
+    fn set_short_of_space(&self, is_short: bool) {
+        self.compactor.set_short_of_space(is_short);
     }
 
     fn bytes(&self) -> u64 {
@@ -337,7 +346,7 @@ mod tests {
         let memtable = std::sync::Arc::downgrade(&index.objects.tree.active_memtable());
         let deadline = time::mono() + Duration::from_secs(10);
         index.settle(deadline).unwrap();
-        // fjall's worker holds it a moment longer.
+        // The compactor holds it a moment longer.
         while memtable.strong_count() > 0 {
             assert!(time::mono() < deadline, "the memtable is still held");
             std::thread::yield_now();

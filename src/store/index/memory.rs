@@ -55,6 +55,8 @@ impl Index for MemoryIndex {
         Ok(())
     }
 
+    fn set_short_of_space(&self, _has_no_disk: bool) {}
+
     fn bytes(&self) -> u64 {
         let map = self.map.read();
         map.iter().map(|(place, object)| (place.len() + object.len()) as u64).sum()

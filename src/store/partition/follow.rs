@@ -23,6 +23,9 @@ use crate::store::partition::record::Record;
 use crate::store::partition::scan::end_of_bucket;
 use crate::store::partition::{Shared, record};
 
+/// Removals free space only once they are in tables. A trickle of writes would keep them in memory for days.
+const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
+
 /// Why the index takes no more changes.
 #[derive(Debug, Clone)]
 pub struct Failure {
@@ -240,6 +243,8 @@ pub(super) struct IndexWriter<I> {
     pub(super) bytes_since_proof: u64,
     /// Whether changes came since memory was last freed.
     pub(super) has_worked: bool,
+    /// When the removals in the memtable are flushed at the latest.
+    pub(super) flush_at: Option<Instant>,
 }
 
 enum Work {
@@ -286,15 +291,20 @@ impl<I: Index> IndexWriter<I> {
         }
     }
 
+    fn is_unproven(&self) -> bool {
+        self.applied.group != self.proven.group || self.flush_at.is_some()
+    }
+
     fn next_work(&self) -> Work {
-        let unproven = self.applied.group != self.proven.group;
+        let unproven = self.is_unproven();
         let mut queue = self.progress.lock();
         loop {
             let applied = queue.applied;
             if unproven
                 && !queue.held
                 && (queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some()
-                    || self.bytes_since_proof >= CHECKPOINT_BYTES)
+                    || self.bytes_since_proof >= CHECKPOINT_BYTES
+                    || self.flush_at.is_some_and(|at| at <= time::mono()))
             {
                 return Work::Settle;
             }
@@ -339,6 +349,9 @@ impl<I: Index> IndexWriter<I> {
         changes.sort_by_key(|change| change.place);
         changes.dedup_by_key(|change| change.place);
         self.shared.index.apply(&changes)?;
+        if changes.iter().any(|change| change.object.is_none()) {
+            self.flush_at.get_or_insert_with(|| time::mono() + REMOVALS_FLUSHED_WITHIN);
+        }
         // Only now: whoever finds nothing in the overlay finds it in the index.
         for change in &changes {
             forget(&self.shared, &IndexKey::of_record(change.place), Reason::Applied, |sequence| {
@@ -354,7 +367,7 @@ impl<I: Index> IndexWriter<I> {
     }
 
     /// Removes what a bucket held. Repeated at every start until nothing is left, so a crash in between is harmless.
-    fn purge(&self, partition: PartitionId, bucket: BucketId) -> Result<(), IndexError> {
+    fn purge(&mut self, partition: PartitionId, bucket: BucketId) -> Result<(), IndexError> {
         // Each partition is a step of its own to the watchdog.
         self.progress.lock().busy_since = Some(time::mono());
         let from = IndexKey::in_partition(partition, bucket, &[]);
@@ -365,11 +378,14 @@ impl<I: Index> IndexWriter<I> {
         })?;
         let removals: Vec<_> = places.iter().map(|place| Change { place, object: None }).collect();
         self.shared.index.apply(&removals)?;
+        if !removals.is_empty() {
+            self.flush_at = Some(time::mono());
+        }
         self.forget_recent(partition);
         Ok(())
     }
 
-    fn purge_others(&self, there: &BTreeSet<BucketId>, below: BucketId) -> Result<(), IndexError> {
+    fn purge_others(&mut self, there: &BTreeSet<BucketId>, below: BucketId) -> Result<(), IndexError> {
         for partition in PartitionId::all() {
             let mut from = IndexKey::in_partition(partition, BucketId(0), &[]).as_bytes().to_vec();
             let to = IndexKey::in_partition(partition, below, &[]);
@@ -402,12 +418,12 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn settle(&mut self) -> Result<(), IndexError> {
-        if self.applied.group == self.proven.group {
+        if !self.is_unproven() {
             return Ok(());
         }
         self.shared.index.settle(time::mono() + INDEX_STALL_EXIT)?;
         self.proven = self.applied;
-        self.bytes_since_proof = 0;
+        (self.bytes_since_proof, self.flush_at) = (0, None);
         (self.prove)(self.proven);
         // A burst leaves large tables, and a node with steady writes never rests.
         PartitionId::all().for_each(|partition| self.shared.lock(partition).overlay.shrink_to_fit());

@@ -160,6 +160,7 @@ fn follow<D: Disk, I: Index>(
         proven,
         bytes_since_proof: 0,
         has_worked: false,
+        flush_at: None,
     };
     thread::Builder::new().name("index".to_owned()).spawn(move || writer.run())?;
     Ok(())

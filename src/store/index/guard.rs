@@ -1,0 +1,89 @@
+//! The filter that every compaction of the index runs through. It stops a compaction before the disk is full, and drops
+//! replaced values while a single table is rewritten.
+
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+
+use lsm_tree::compaction::filter::Context;
+use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
+use lsm_tree::table::filter::standard_bloom::Builder;
+use lsm_tree::{InternalValue, SeqNo, Table};
+use parking_lot::Mutex;
+
+use crate::store::space;
+
+/// Free space that a compaction leaves for logs and small files.
+const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
+/// A compaction checks free space each time it has written this much. A smaller one may use the margin.
+const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
+
+/// Makes the filter of each compaction.
+pub(super) struct Guard {
+    dir: PathBuf,
+    /// See [`Guard::dropping_keys_of`].
+    newer: AssertUnwindSafe<Mutex<Vec<Table>>>,
+}
+
+impl Guard {
+    pub(super) fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), newer: AssertUnwindSafe(Mutex::default()) }
+    }
+
+    /// Whether the disk has room for a compaction that writes `bytes`.
+    pub(super) fn has_room(&self, bytes: u64) -> bool {
+        has_free(&self.dir, bytes + if bytes < CHECK_EVERY_BYTES { CHECK_EVERY_BYTES } else { MARGIN_BYTES })
+    }
+
+    /// Runs a compaction that drops every value whose key is in `newer`. These tables must lie above all of its input.
+    pub(super) fn dropping_keys_of<T>(&self, newer: Vec<Table>, compact: impl FnOnce() -> T) -> T {
+        *self.newer.lock() = newer;
+        let result = compact();
+        self.newer.lock().clear();
+        result
+    }
+}
+
+/// If the file system does not answer, the write itself reports the cause.
+fn has_free(dir: &Path, bytes: u64) -> bool {
+    space::look(dir).ok().is_none_or(|space| space.free >= bytes && space.has_files_for_a_proof())
+}
+
+/// The first entry for a key in these tables, a value or a removal.
+pub(super) fn find(tables: &[Table], key: &[u8]) -> lsm_tree::Result<Option<InternalValue>> {
+    let hash = Builder::get_hash(key);
+    let mut candidates = tables.iter().filter(|table| table.metadata.key_range.contains_key(key));
+    candidates.find_map(|table| table.get(key, SeqNo::MAX, hash).transpose()).transpose()
+}
+
+impl Factory for Guard {
+    fn name(&self) -> &str {
+        "guard"
+    }
+
+    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
+        Box::new(Filter { dir: self.dir.clone(), newer: self.newer.lock().clone(), unchecked_bytes: 0 })
+    }
+}
+
+struct Filter {
+    dir: PathBuf,
+    newer: Vec<Table>,
+    unchecked_bytes: u64,
+}
+
+impl CompactionFilter for Filter {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
+        if !self.newer.is_empty() && find(&self.newer, item.key())?.is_some() {
+            return Ok(Verdict::Destroy);
+        }
+        self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
+        if self.unchecked_bytes >= CHECK_EVERY_BYTES {
+            self.unchecked_bytes = 0;
+            if !has_free(&self.dir, MARGIN_BYTES) {
+                return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+            }
+        }
+        Ok(Verdict::Keep)
+    }
+}

@@ -1,0 +1,232 @@
+//! The operations that change the tables of the index: flush, compact, and rewrite one table. Only the compactor's thread
+//! calls them, so the levels do not change between a choice and its execution. Every step leaves a valid tree on disk.
+
+use std::sync::Arc;
+use std::{fs, io};
+
+use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::table::Writer;
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, Result, SeqNo, Table, TableId};
+
+use crate::store::index::fjall::{CURRENT, UNORDERED_MAX};
+use crate::store::index::guard;
+use crate::store::index::guard::Guard;
+
+/// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
+const LAST: u8 = 6;
+/// The engine's own size of a table.
+const TABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// The engine's own number of tables at which level 0 is compacted.
+const FLUSHED_TABLES_MAX: usize = 4;
+/// The largest input of a merge that we choose. Flushes wait for it.
+pub(super) const MERGE_BYTES_MAX: u64 = 512 * 1024 * 1024;
+/// No old version of a key is needed: every read takes the newest, and a scan holds its own tables.
+const NO_SNAPSHOTS: SeqNo = SeqNo::MAX;
+
+/// What became of a compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Done,
+    NothingToDo,
+    NoRoom,
+}
+
+/// The tables of the index.
+pub(super) struct Levels {
+    tree: AnyTree,
+    guard: Arc<Guard>,
+}
+
+/// Bytes on disk.
+pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
+    tables.into_iter().map(|table| table.metadata.file_size).sum()
+}
+
+impl Levels {
+    pub(super) fn new(tree: AnyTree, guard: Arc<Guard>) -> Self {
+        Self { tree, guard }
+    }
+
+    /// All tables in the order in which a read asks them: the newest first.
+    pub(super) fn tables(&self) -> Vec<Table> {
+        self.tree.current_version().iter_tables().cloned().collect()
+    }
+
+    pub(super) fn level(&self, level: u8) -> Vec<Table> {
+        let version = self.tree.current_version();
+        let runs = version.level(level.into()).into_iter().flat_map(|level| level.iter());
+        runs.flat_map(|run| run.iter()).cloned().collect()
+    }
+
+    /// The levels below level 0 that hold tables, from the top.
+    fn used(&self) -> Vec<u8> {
+        (1..=LAST).filter(|level| !self.level(*level).is_empty()).collect()
+    }
+
+    /// A table, and the tables that may hold newer entries for its keys. `None` if it was compacted.
+    pub(super) fn with_newer(&self, id: TableId) -> Option<(Table, Vec<Table>)> {
+        let mut newer = self.tables();
+        newer.truncate(newer.iter().position(|table| table.id() == id)? + 1);
+        let table = newer.pop()?;
+        newer.retain(|other| other.metadata.key_range.overlaps_with_key_range(&table.metadata.key_range));
+        Some((table, newer))
+    }
+
+    /// Writes the sealed memtables, and returns the new tables.
+    pub(super) fn flush(&self) -> Result<Vec<Table>> {
+        let first_new = self.tree.next_table_id();
+        self.tree.flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?;
+        Ok(self.level(0).into_iter().filter(|table| table.id() >= first_new).collect())
+    }
+
+    /// Runs the engine's next ordinary compaction, or a smaller one if the disk has no room for it.
+    pub(super) fn compact(&self) -> Result<Outcome> {
+        let strategy = Leveled::default();
+        let bytes = match self.preview(&strategy) {
+            Choice::DoNothing => return Ok(Outcome::NothingToDo),
+            Choice::Move(_) | Choice::Drop(_) => 0,
+            Choice::Merge(input) => {
+                bytes_of(self.tables().iter().filter(|table| input.table_ids.contains(&table.id())))
+            }
+        };
+        let (outcome, flushed) = (self.if_room(bytes, || self.run(strategy))?, self.level(0));
+        if outcome == Outcome::Done || flushed.len() < FLUSHED_TABLES_MAX {
+            return Ok(outcome);
+        }
+        if self.tree.l0_run_count() < UNORDERED_MAX {
+            return self.empty_level_0(bytes_of(&flushed));
+        }
+        // Writes wait for this merge, so it is tried in any case, and the index fails without it.
+        match self.empty_level_0(0)? {
+            Outcome::NoRoom => Err(io::Error::from(io::ErrorKind::StorageFull).into()),
+            outcome @ (Outcome::Done | Outcome::NothingToDo) => Ok(outcome),
+        }
+    }
+
+    /// Merges all tables into the last level, which also drops the marks of removed keys.
+    pub(super) fn merge_all(&self, live_bytes: u64) -> Result<Outcome> {
+        self.if_room(live_bytes, || self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS))
+    }
+
+    /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level above it.
+    pub(super) fn empty_level_0(&self, live_bytes: u64) -> Result<Outcome> {
+        if self.level(0).is_empty() {
+            return Ok(Outcome::NothingToDo);
+        }
+        let top = self.used().first().copied().unwrap_or(LAST);
+        let both = live_bytes + bytes_of(&self.level(top));
+        // Level 1 stays free for `rewrite`.
+        if top <= 2 || (both <= MERGE_BYTES_MAX && self.guard.has_room(both)) {
+            self.if_room(both, || self.run(PullDown(0, top)))
+        } else {
+            self.if_room(live_bytes, || self.run(PullDown(0, top - 1)))
+        }
+    }
+
+    /// Rewrites one table without the values that newer tables replace or remove. Level 0 must be empty.
+    ///
+    /// The engine has no call for this, and its strategy trait cannot be implemented outside its crate. So we free the level
+    /// above the table, put a table with one of its keys there, and have the leveled strategy merge that one down.
+    pub(super) fn rewrite(&self, id: TableId, live_bytes: u64) -> Result<Outcome> {
+        if self.sink_leftovers()? == Outcome::NoRoom {
+            return Ok(Outcome::NoRoom);
+        }
+        let Some((table, newer)) = self.with_newer(id) else { return Ok(Outcome::NothingToDo) };
+        // Moving a level joins its runs, which is only right for a single one.
+        let is_sorted = self.tree.current_version().iter_levels().all(|level| level.run_count() <= 1);
+        if newer.is_empty() || !is_sorted || !self.level(0).is_empty() || self.used().len() == usize::from(LAST) {
+            return Ok(Outcome::NothingToDo);
+        }
+        // A copy of the newest entry changes no read, on whatever level a crash leaves it.
+        let Some(entry) = guard::find(&self.tables(), table.metadata.key_range.min())? else {
+            return Ok(Outcome::NothingToDo);
+        };
+        self.if_room(live_bytes, || {
+            self.close_gaps()?;
+            let is_above = |level: &u8| self.level(*level).iter().all(|table| table.id() != id);
+            let above: Vec<u8> = self.used().into_iter().take_while(is_above).collect();
+            let Some(freed) = above.last() else { return Ok(()) };
+            above.iter().try_for_each(|level| self.run(MoveDown(*level, level - 1)))?;
+            let marker = self.add_table(entry)?;
+            self.run(MoveDown(0, *freed))?;
+            let strategy = overflowing_below(above.len());
+            // With any other input the filter could drop the newest value of a key.
+            if matches!(self.preview(&strategy), Choice::Merge(input) if input.table_ids == [marker, id].into_iter().collect()) {
+                self.guard.dropping_keys_of(newer, || self.run(strategy))?;
+            }
+            self.close_gaps()
+        })
+    }
+
+    /// An interrupted `rewrite` leaves a level with a single entry. If such levels have used up all others, one of them takes
+    /// in the level above.
+    fn sink_leftovers(&self) -> Result<Outcome> {
+        let is_leftover = |level: &u8| matches!(&self.level(*level)[..], [table] if table.metadata.item_count == 1);
+        match (2..LAST).find(is_leftover).filter(|_| self.used().len() == usize::from(LAST)) {
+            Some(level) => self.if_room(bytes_of(&self.level(level - 1)), || self.run(PullDown(level - 1, level))),
+            None => Ok(Outcome::NothingToDo),
+        }
+    }
+
+    /// Moves all levels as far down as they go.
+    fn close_gaps(&self) -> Result<()> {
+        let moves = self.used().into_iter().rev().zip((1..=LAST).rev());
+        moves.filter(|(from, to)| from != to).try_for_each(|(from, to)| self.run(MoveDown(from, to)))
+    }
+
+    /// Adds a table with one entry to level 0.
+    fn add_table(&self, entry: InternalValue) -> Result<TableId> {
+        let (id, config) = (self.tree.get_next_table_id(), self.tree.tree_config());
+        let path = config.path.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string());
+        let mut writer = Writer::new(path.clone(), id, 0)?;
+        writer.write(entry)?;
+        let (_, checksum) = writer.finish()?.ok_or(lsm_tree::Error::Unrecoverable)?;
+        let table = Table::recover(path, checksum, 0, self.tree.id(), Arc::clone(&config.cache), None, false, false)?;
+        self.tree.register_tables(&[table], None, None, &[], NO_SNAPSHOTS)?;
+        Ok(id)
+    }
+
+    fn preview(&self, strategy: &Leveled) -> Choice {
+        strategy.choose(&self.tree.current_version(), self.tree.tree_config(), &Default::default())
+    }
+
+    fn run(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
+        self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS)
+    }
+
+    /// Runs a compaction that is expected to write `bytes`. If it runs out of room, its unfinished tables are removed.
+    fn if_room(&self, bytes: u64, compact: impl FnOnce() -> Result<()>) -> Result<Outcome> {
+        if !self.guard.has_room(bytes) {
+            return Ok(Outcome::NoRoom);
+        }
+        let first_new = self.tree.next_table_id();
+        let error = match compact() {
+            Err(lsm_tree::Error::Io(error))
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                error
+            }
+            other => return other.map(|()| Outcome::Done),
+        };
+        let (version, dir) = (self.tree.current_version(), &self.tree.tree_config().path);
+        // The list on disk may name the new tables already. Then only the next open can tell what is needed.
+        if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
+            return Err(error.into());
+        }
+        for id in first_new..self.tree.next_table_id() {
+            if version.iter_tables().all(|table| table.id() != id) {
+                let _or_at_the_next_open =
+                    fs::remove_file(dir.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string()));
+            }
+        }
+        Ok(Outcome::NoRoom)
+    }
+}
+
+/// A leveled strategy for which exactly one level is too large: the one with `above` used levels above it.
+fn overflowing_below(above: usize) -> Leveled {
+    // Each ratio gives a level's capacity relative to the level above. The first level may hold 255 tables.
+    let mut ratios = vec![10.0; above.saturating_sub(1)];
+    ratios.extend([1e-20, 1e22, 10.0]);
+    Leveled::default().with_l0_threshold(u8::MAX).with_level_ratio_policy(ratios)
+}

@@ -1,0 +1,130 @@
+//! Returns the disk space of removed and replaced values. The engine compacts only when writes fill a level, so on its own
+//! it would keep them for ever. A pass measures the garbage in each table, then rewrites the tables where that pays. It needs
+//! free space for the live part of one table only, and keeps no state on disk.
+
+use std::collections::BTreeMap;
+
+use lsm_tree::{Result, Table, TableId};
+
+use crate::store::index::guard;
+use crate::store::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
+
+#[cfg(test)]
+mod tests;
+
+/// Less garbage than this is left to ordinary compactions.
+const GARBAGE_BYTES_MIN: u64 = 1024 * 1024;
+/// Data is rewritten when one part in this many is garbage. This bounds the wear on flash memory.
+const SHARE: u64 = 10;
+/// The same while free space is below the reserve.
+const SHARE_WHEN_SHORT: u64 = 100;
+/// An index with at most this much live data is rewritten in one go.
+const SMALL_INDEX_BYTES: u64 = 64 * 1024 * 1024;
+/// What a table stores for an entry besides key and value, roughly.
+const ENTRY_OVERHEAD_BYTES: u64 = 8;
+
+/// Estimated bytes on disk that no read needs.
+#[derive(Debug, Clone, Copy, Default)]
+struct Garbage {
+    /// Values that a newer entry replaces or removes.
+    values: u64,
+    /// Marks of removed keys. They can go only in a merge into the last level.
+    marks: u64,
+}
+
+/// One pass over the tables, in steps, so that flushes and ordinary compactions run in between.
+pub(super) struct Pass {
+    share: u64,
+    bytes_before: u64,
+    unmeasured: Vec<TableId>,
+    garbage: BTreeMap<TableId, Garbage>,
+    /// The tables still to rewrite, the cheapest last. `None` before they are chosen.
+    chosen: Option<Vec<TableId>>,
+}
+
+impl Pass {
+    pub(super) fn begin(levels: &Levels, is_short: bool) -> Self {
+        let share = if is_short { SHARE_WHEN_SHORT } else { SHARE };
+        let tables = levels.tables();
+        let unmeasured = tables.iter().map(Table::id).collect();
+        Self { share, bytes_before: bytes_of(&tables), unmeasured, garbage: BTreeMap::new(), chosen: None }
+    }
+
+    /// The size of the index when the pass began.
+    pub(super) fn bytes_before(&self) -> u64 {
+        self.bytes_before
+    }
+
+    /// Measures or rewrites one table. Returns the outcome when the pass has ended.
+    pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
+        if let Some(id) = self.unmeasured.pop() {
+            match levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose() {
+                Ok(garbage) => self.garbage.extend(garbage.map(|garbage| (id, garbage))),
+                Err(error) => {
+                    tracing::warn!(%error, table = id, "an index table cannot be read; its space is not reclaimed")
+                }
+            }
+            return Ok(None);
+        }
+        let Some(chosen) = &mut self.chosen else { return self.choose(levels) };
+        let Some(id) = chosen.pop() else { return Ok(Some(Outcome::Done)) };
+        let Some(live) = levels.with_newer(id).map(|(table, _)| self.live_bytes(&[table])) else { return Ok(None) };
+        let flushed = self.live_bytes(&levels.level(0));
+        let is_stuck =
+            levels.empty_level_0(flushed)? == Outcome::NoRoom || levels.rewrite(id, live)? == Outcome::NoRoom;
+        Ok(is_stuck.then_some(Outcome::NoRoom))
+    }
+
+    fn choose(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
+        let mut tables = levels.tables();
+        let total = bytes_of(&tables);
+        let marks = tables.iter().map(|table| self.garbage_of(table).marks).sum();
+        let live = self.live_bytes(&tables).saturating_sub(marks);
+        let is_small = live <= SMALL_INDEX_BYTES && total <= MERGE_BYTES_MAX;
+        if is_small && self.pays(total - live, total) && levels.merge_all(live)? == Outcome::Done {
+            return Ok(Some(Outcome::Done));
+        }
+        tables.retain(|table| self.garbage_of(table).values * self.share >= table.metadata.file_size);
+        // The first rewrite also costs a merge of the upper levels.
+        if !self.pays(bytes_of(&tables) - self.live_bytes(&tables), total.min(MERGE_BYTES_MAX)) {
+            return Ok(Some(Outcome::NothingToDo));
+        }
+        tables.sort_by_key(|table| self.live_bytes(std::slice::from_ref(table)));
+        self.chosen = Some(tables.iter().rev().map(Table::id).collect());
+        Ok(None)
+    }
+
+    fn pays(&self, garbage: u64, of: u64) -> bool {
+        garbage >= GARBAGE_BYTES_MIN.max(of / self.share)
+    }
+
+    fn garbage_of(&self, table: &Table) -> Garbage {
+        self.garbage.get(&table.id()).copied().unwrap_or_default()
+    }
+
+    fn live_bytes(&self, tables: &[Table]) -> u64 {
+        bytes_of(tables).saturating_sub(tables.iter().map(|table| self.garbage_of(table).values).sum())
+    }
+}
+
+fn measure(table: &Table, newer: &[Table]) -> Result<Garbage> {
+    if newer.is_empty() && table.tombstone_count() == 0 {
+        return Ok(Garbage::default());
+    }
+    let (mut all, mut garbage, mut previous) = (0, Garbage::default(), None);
+    for entry in table.scan()? {
+        let entry = entry?;
+        let key = &entry.key.user_key;
+        let bytes = (key.len() + entry.value.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+        all += bytes;
+        if entry.is_tombstone() {
+            garbage.marks += bytes;
+        } else if previous.as_ref() == Some(key) || guard::find(newer, key)?.is_some() {
+            garbage.values += bytes;
+        }
+        previous = Some(entry.key.user_key);
+    }
+    // A table may be compressed.
+    let on_disk = |bytes: u64| bytes.saturating_mul(table.metadata.file_size) / all.max(1);
+    Ok(Garbage { values: on_disk(garbage.values), marks: on_disk(garbage.marks) })
+}
