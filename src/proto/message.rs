@@ -258,7 +258,7 @@ pub enum Why {
     NotOwner,
     /// It cannot do it now; nothing was done.
     NotYet,
-    /// What was sent was read below the floor that the answer tells, and nothing is held here; nothing was done.
+    /// What was sent was read below the floor that the answer tells; nothing was done.
     BelowFloor,
 }
 

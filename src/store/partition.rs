@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use crate::base::id::{Incarnation, PartitionId};
 use crate::base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
 use crate::base::rng;
+use crate::proto::cluster::purge::Floor;
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::Actor;
 use crate::proto::kv::key::IndexKey;
@@ -175,8 +176,8 @@ struct Partition {
     applied: u64,
     /// Dots minted by this actor in this partition.
     minted: u64,
-    /// What was read elsewhere below it is not stored where nothing is held: see `proto::cluster::purge`.
-    floor: u64,
+    /// What was read elsewhere below it is not stored: see `proto::cluster::purge`.
+    floor: Floor,
     /// The highest stamp of what was purged: what is minted where nothing is goes above it.
     purged: Option<Stamp>,
     /// The last record that was handed to the journal for it: whatever was found out of it before is of then.
@@ -265,6 +266,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.shared.index.bytes()
     }
 
+    /// Tells the index whether free space is below the reserve.
+    pub fn set_short_of_space(&self, is_short: bool) {
+        self.shared.index.set_short_of_space(is_short);
+    }
+
     /// What is durable at a place.
     ///
     /// # Errors
@@ -341,8 +347,7 @@ impl<D: Disk, I: Index> Store<D, I> {
             None => self.read_index(place)?,
         };
         if let Origin::Elsewhere(floor) = origin
-            && old.is_none()
-            && floor < partition.floor
+            && partition.floor.refuses(floor, old.is_some())
         {
             return Err(StoreError::BelowFloor);
         }
@@ -353,7 +358,10 @@ impl<D: Disk, I: Index> Store<D, I> {
             // Looked at under the partition's lock: it is set before what was refused is forgotten.
             Decision::Store(..) if origin == Origin::Here && self.is_burnt() => return Err(StoreError::NoSpace),
             Decision::Store(object, answer) => (Some(object), answer),
-            Decision::Remove(answer) => (None, answer),
+            Decision::Remove(answer) => {
+                partition.floor.enforce();
+                (None, answer)
+            }
         };
         let record =
             object.as_ref().map_or_else(|| record::encode_removal(place), |object| record::encode(place, object));
@@ -396,15 +404,17 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// The partition's floor.
     #[must_use]
     pub fn floor(&self, partition: PartitionId) -> u64 {
-        self.shared.lock(partition).floor
+        self.shared.lock(partition).floor.get()
     }
 
     /// Raises it, in memory; whether it was lower. What was read before may be stored no more from then on.
     pub fn raise_floor(&self, partition: PartitionId, to: u64) -> bool {
-        let floor = &mut self.shared.lock(partition).floor;
-        let was_lower = *floor < to;
-        *floor = (*floor).max(to);
-        was_lower
+        self.shared.lock(partition).floor.raise(to)
+    }
+
+    /// The same for a purge that has removed nothing yet.
+    pub fn agree_to_floor(&self, partition: PartitionId, to: u64) -> bool {
+        self.shared.lock(partition).floor.agree(to)
     }
 
     /// The highest stamp of what was purged in a partition, as far as this node knows.

@@ -3,8 +3,8 @@
 //! node holds the key, and no copy read earlier can still be stored.
 //!
 //! The *floor* of a partition ensures the last condition. It is a durable number on each node and only rises. Every
-//! object in transit carries the floor that its sender had when reading it. A receiver refuses the object if it lacks
-//! the key and has a higher floor. The sender then reads again.
+//! object in transit carries the floor that its sender had when reading it. A receiver refuses the object if its own
+//! floor is higher ([`Floor::refuses`]). The sender then reads again.
 //!
 //! A purge therefore has two steps. First, all members check the tombstones and then raise their floors. Second, after
 //! all have confirmed, the owners remove the tombstones. A copy read before the check carries a floor below everyone's.
@@ -31,6 +31,56 @@ pub const ANSWER_MS: u64 = 2_000;
 pub const TELLS_MAX: u32 = 5;
 /// How long a value must be expired to be a tombstone: clocks that differ by less agree about it.
 pub const EXPIRED_MARGIN_MS: u64 = 3_600_000;
+
+/// The floor of one partition on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Floor {
+    current: u64,
+    /// Equal to `current`, except between agreeing to a purge and its first removal here.
+    enforced: u64,
+}
+
+impl Floor {
+    /// A floor that was read from disk.
+    #[must_use]
+    pub fn at(floor: u64) -> Self {
+        Self { current: floor, enforced: floor }
+    }
+
+    #[must_use]
+    pub fn get(self) -> u64 {
+        self.current
+    }
+
+    /// Adopts a floor under which tombstones may be gone already. Returns whether it is higher.
+    pub fn raise(&mut self, to: u64) -> bool {
+        let is_higher = self.agree(to);
+        if is_higher {
+            self.enforce();
+        }
+        is_higher
+    }
+
+    /// Agrees to the floor of a purge that has removed nothing yet. Returns whether it is higher.
+    pub fn agree(&mut self, to: u64) -> bool {
+        let is_higher = self.current < to;
+        self.current = self.current.max(to);
+        is_higher
+    }
+
+    /// Notes that a key is removed here.
+    pub fn enforce(&mut self) {
+        self.enforced = self.current;
+    }
+
+    /// Whether a copy that was read at floor `read_at` may hold a purged value. Holding the key is no protection: an object
+    /// written after the purge does not know the deletion. Before the removal it is, and then we accept the copy. A refused
+    /// sender would adopt the floor and could no longer agree, so one busy key would stop every purge of its partition.
+    #[must_use]
+    pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
+        read_at < if holds_key { self.enforced } else { self.current }
+    }
+}
 
 /// In how many milliseconds a value is as good as deleted; never one that lives until it is replaced.
 fn dead_in_ms(sibling: &Sibling, time: Time) -> Option<u64> {

@@ -12,6 +12,7 @@ use crate::faults::Fault;
 use crate::io::{Event, Io, host_of, node_of};
 use crate::marks::{MarksFile, Note};
 use crate::net::Host;
+use crate::proto::cluster::purge::Floor;
 use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::kv::causal::Actor;
 use crate::proto::kv::object::{Memory, Stamp};
@@ -115,7 +116,7 @@ pub struct Node {
     /// Partitions on their way here.
     pub pulls: handoff::Pulls,
     /// Floors of partitions, as the running process goes by them.
-    floors: BTreeMap<PartitionId, u64>,
+    floors: BTreeMap<PartitionId, Floor>,
     /// The highest stamps of what was purged in partitions.
     highest: BTreeMap<PartitionId, Option<Stamp>>,
     /// Tombstones that it is about to let go.
@@ -189,7 +190,8 @@ impl Node {
         let life = *life;
         self.actor.incarnation = Incarnation(u64::from(life) << 16);
         self.begin_incarnation();
-        self.floors = self.marks.durable.floors.clone();
+        self.floors =
+            self.marks.durable.floors.iter().map(|(partition, floor)| (*partition, Floor::at(*floor))).collect();
         self.highest = self.marks.durable.purged.clone();
         (self.started_ms, self.steady_at_start_ms) = (io.now_ms(), self.wall_ms(io));
         // Jobs of an earlier life must not get answers that are meant for it.

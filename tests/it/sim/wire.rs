@@ -73,7 +73,7 @@ pub enum Why {
     NotOwner,
     /// It cannot do it yet; nothing was done.
     NotYet,
-    /// What was sent was read below the floor that the answer tells, and nothing is held here.
+    /// What was sent was read below the floor that the answer tells.
     BelowFloor,
 }
 

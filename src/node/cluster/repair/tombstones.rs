@@ -203,8 +203,8 @@ impl Node {
 
     /// Raises the floor durably, where it is lower.
     async fn agree(&self, partition: PartitionId, floor: u64, highest: Option<Stamp>) -> bool {
-        // From here on nothing is stored that was read before.
-        if !self.0.store.raise_floor(partition, floor) {
+        // From here on no missing key is stored that was read before.
+        if !self.0.store.agree_to_floor(partition, floor) {
             return false;
         }
         self.0.store.raise_purged(partition, highest);

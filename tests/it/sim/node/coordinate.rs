@@ -620,7 +620,7 @@ impl Node {
         newest.filter(|object| object.context.covers(*dot))
     }
 
-    /// An owner holds nothing of a key, and its floor is higher than that at which what was sent was read.
+    /// An owner's floor is higher than that at which what was sent was read.
     fn send_again(&mut self, io: &mut Io, id: u64, to: NodeId, floor: u64) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (epoch, place) = match &job.work {

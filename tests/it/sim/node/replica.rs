@@ -71,7 +71,7 @@ impl Node {
     }
 
     /// Merges an object, read elsewhere at a floor, into what is here; `then` follows when the result is durable. False
-    /// where nothing is held and the floor is higher.
+    /// where the floor refuses it.
     pub(super) fn merge_for(
         &mut self,
         io: &mut Io,
@@ -102,8 +102,8 @@ impl Node {
     }
 
     fn is_below_floor(&self, io: &Io, place: KeyId, floor: u64) -> bool {
-        self.disk.newest.objects[usize::from(place)].is_none()
-            && floor < self.floor(io.partition_of[usize::from(place)])
+        let holds_key = self.disk.newest.objects[usize::from(place)].is_some();
+        self.floors.get(&io.partition_of[usize::from(place)]).is_some_and(|own| own.refuses(floor, holds_key))
     }
 
     /// Merges an object into what is here; nobody waits for it. False as with [`Node::merge_for`].

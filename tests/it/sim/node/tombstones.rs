@@ -38,15 +38,12 @@ pub struct Purges {
 impl Node {
     /// The floor of a partition.
     pub(super) fn floor(&self, partition: PartitionId) -> u64 {
-        self.floors.get(&partition).copied().unwrap_or(0)
+        self.floors.get(&partition).map_or(0, |floor| floor.get())
     }
 
     /// Raises it; whether it was lower.
     pub(super) fn raise_floor(&mut self, partition: PartitionId, to: u64) -> bool {
-        let floor = self.floors.entry(partition).or_default();
-        let was_lower = *floor < to;
-        *floor = to.max(*floor);
-        was_lower
+        self.floors.entry(partition).or_default().raise(to)
     }
 
     /// The floor, and the highest stamp of what was purged.
@@ -182,7 +179,7 @@ impl Node {
 
     /// Raises a floor, where it is lower; goes on when that is durable.
     fn agree(&mut self, io: &mut Io, partition: PartitionId, floor: u64, reply: Option<Agreed>) -> bool {
-        if !self.raise_floor(partition, floor) {
+        if !self.floors.entry(partition).or_default().agree(floor) {
             return false;
         }
         for number in (0..io.partition_of.len()).filter(|number| io.partition_of[*number] == partition) {
@@ -269,6 +266,7 @@ impl Node {
                 let checked = io.reference.purged(usize::from(*place), &tombstone);
                 io.check(checked);
                 io.trace(|| format!("n{} lets the tombstone of k{place} go", self.id));
+                self.floors.entry(io.partition_of[usize::from(*place)]).or_default().enforce();
                 count += 1;
                 io.purged += 1;
                 io.purged_at.insert(usize::from(*place), io.queue.now());
