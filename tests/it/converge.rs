@@ -334,7 +334,7 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
 }
 
 /// Ends a node and waits until its directory is free.
-async fn kill(cluster: &Cluster, node: usize) {
+pub async fn kill(cluster: &Cluster, node: usize) {
     cluster.signal(node, Signal::KILL);
     let data = cluster.data(node);
     eventually("the end of the node", async || DataDir::open(&data).is_ok().then_some(())).await;

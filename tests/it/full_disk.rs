@@ -13,6 +13,8 @@ use crate::support::{BINARY, Node, call, eventually};
 use crate::wire;
 use crate::wire::{Readings, Wire};
 
+mod reclaim;
+
 /// A small file system of its own, gone when dropped.
 pub struct SmallDisk(PathBuf);
 

@@ -96,6 +96,7 @@ impl Node {
         let space = space::look(&self.0.data_dir)?;
         let disk_full = space.is_short(self.disk_reserve());
         self.0.store.progress().hold_proofs(!space.has_files_for_a_proof());
+        self.0.store.set_short_of_space(disk_full);
         let index_slow = self.0.store.progress().busy_for() > INDEX_STALL_ALARM;
         let mut health = self.0.health.write();
         if disk_full != health.disk_full {
