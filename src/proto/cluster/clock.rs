@@ -242,6 +242,22 @@ mod tests {
     }
 
     #[test]
+    fn one_start_with_a_wrong_clock_removes_nothing_early_and_stops_no_expiry() {
+        for wrong in [365 * DAY.cast_signed(), -365 * DAY.cast_signed()] {
+            let mut machine = Machine::new();
+            machine.restart(MINUTE, wrong);
+            machine.run(HOUR);
+            assert!(machine.clock.time().now_ms(NOON) <= machine.true_ms, "{wrong}");
+            machine.restart(MINUTE, 0);
+            let written = machine.true_ms;
+            machine.run(HOUR);
+            assert!(machine.true_ms - machine.clock.time().now_ms(written) <= 2 * MINUTE, "{wrong}");
+            machine.run(2 * millis(CLOCK_BELIEVED_AFTER));
+            assert_eq!(machine.clock.time().now_ms(NOON), machine.true_ms, "{wrong}");
+        }
+    }
+
+    #[test]
     fn nothing_waits_for_ever() {
         // Off for months; every night; for a moment each hour.
         for (off, on, times) in [(200 * DAY, 7 * DAY, 1), (14 * HOUR, 10 * HOUR, 30), (MINUTE, HOUR, 200)] {
