@@ -284,6 +284,27 @@ impl Config {
         words(self.value("may_call")).map(str::to_owned).collect()
     }
 
+    /// Origins of web pages that may use the data routes.
+    #[must_use]
+    pub fn cors_origins(&self) -> Vec<String> {
+        words(self.value("cors_origins")).map(str::to_owned).collect()
+    }
+
+    /// The most content that one TLS record carries to a client, if the operator set a limit.
+    #[must_use]
+    pub fn tls_record_bytes(&self) -> Option<usize> {
+        self.given("tls_record_bytes").and_then(|bytes| bytes.parse().ok())
+    }
+
+    /// The file that values came from, if any did.
+    #[must_use]
+    pub fn file(&self) -> Option<&Path> {
+        self.values.values().find_map(|(_, source)| match source {
+            Source::File(path, _) => Some(path.as_path()),
+            Source::Default | Source::Environment(_) | Source::Flag(_) => None,
+        })
+    }
+
     /// The customer's certificate and key, where both are named.
     ///
     /// # Errors
@@ -471,6 +492,15 @@ mod tests {
             "disk_reserve = 12",
             "data = \"a\"\ndata = \"b\"",
             "data = ",
+            "tls_record_bytes = 511",
+            "tls_record_bytes = 16385",
+            "cors_origins = '*'",
+            "cors_origins = 'null'",
+            "cors_origins = 'panel.example'",
+            "cors_origins = 'https://*.example'",
+            "cors_origins = 'https://panel.example/'",
+            "cors_origins = 'https://panel.example:443'",
+            "cors_origins = 'https://panel.example:x'",
         ] {
             let error = read(bad).unwrap_err();
             assert!(error.starts_with("/r.toml:"), "{bad}: {error}");

@@ -53,7 +53,7 @@ impl Live {
             set_log,
         };
         if let Some(shown) = live.certificate_for(config).or_else(|reason| live.certificate_of_before(reason))? {
-            live.tls = Some(Tls::new(shown.certified).map_err(|error| error.to_string())?);
+            live.tls = Some(Tls::new(shown.certified, config.tls_record_bytes()).map_err(|error| error.to_string())?);
             live.certificate = Some(shown.view);
         }
         live.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -207,6 +207,7 @@ impl Live {
         });
         let (config, names) = (entries.collect(), self.in_force.names());
         let (may_call, certificate) = (self.in_force.may_call(), self.certificate.clone());
-        self.node.note_settings(Settings { names, may_call, config, certificate, refused: None });
+        let cors_origins = self.in_force.cors_origins();
+        self.node.note_settings(Settings { names, may_call, cors_origins, config, certificate, refused: None });
     }
 }

@@ -89,7 +89,7 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = config.tls_files().ok().flatten().map(|(certificate, key)| Files { certificate, key });
     let shown = certificate::of_stopped(&config.data(), files.as_ref());
-    let tls = shown.and_then(|shown| Tls::new(shown.certified).ok());
+    let tls = shown.and_then(|shown| Tls::new(shown.certified, config.tls_record_bytes()).ok());
     let (wanted, socket) = (config.listen(), config.control_socket());
     let (can, cannot): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|listen| !listen.tls || tls.is_some());
     if !cannot.is_empty() {

@@ -27,6 +27,28 @@ pub(super) fn check_may_call(value: &str) -> Result<(), String> {
     wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not HOST:PORT, such as erp.example:443")))
 }
 
+/// From the smallest size that a client can ask for (RFC 6066 §4) to the largest that TLS allows.
+pub(super) fn check_record_bytes(value: &str) -> Result<(), String> {
+    let good = value.parse::<usize>().is_ok_and(|bytes| (512..=16_384).contains(&bytes));
+    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 512 to 16384"))
+}
+
+pub(super) fn check_origins(value: &str) -> Result<(), String> {
+    let form = "write SCHEME://HOST or SCHEME://HOST:PORT, such as https://panel.example, without a wildcard, a default \
+                port or a slash at the end";
+    let wrong = words(value).find(|word| !is_origin(&word.to_ascii_lowercase()));
+    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not an origin; {form}")))
+}
+
+/// Whether a browser would write it this way in `Origin`. Any other spelling would never match.
+fn is_origin(text: &str) -> bool {
+    let Ok(uri) = text.parse::<http::Uri>() else { return false };
+    let (Some(scheme), Some(host)) = (uri.scheme_str(), uri.host()) else { return false };
+    let port = uri.port_u16().filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    !host.is_empty() && !host.contains('*') && text == format!("{scheme}://{host}{port}")
+}
+
 pub(super) fn check_layout_commit(value: &str) -> Result<(), String> {
     let good = ["", "auto", "manual"].contains(&value);
     good.then_some(()).ok_or_else(|| format!("`{value}` is neither auto nor manual"))

@@ -2,8 +2,9 @@
 
 use crate::config::check::{
     check_advertise, check_any, check_backup_every, check_backup_keep, check_layout_commit, check_listen, check_log,
-    check_may_call, check_name, check_names, check_node_name, check_path, check_path_or_empty, check_peer_listen,
-    check_relay, check_size, check_support_key, check_truth, check_url_or_empty, check_weight,
+    check_may_call, check_name, check_names, check_node_name, check_origins, check_path, check_path_or_empty,
+    check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key, check_truth, check_url_or_empty,
+    check_weight,
 };
 
 /// A key of the configuration.
@@ -18,7 +19,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 32] = [
+pub(super) const KEYS: [KeyDefinition; 34] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -60,6 +61,20 @@ pub(super) const KEYS: [KeyDefinition; 32] = [
         help: "PEM file of its private key, or credential:NAME from the service manager",
         live: true,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "tls_record_bytes",
+        default: "16384",
+        help: "the most bytes of content in one TLS record, for devices with small buffers: 512 to 16384",
+        live: false,
+        check: check_record_bytes,
+    },
+    KeyDefinition {
+        name: "cors_origins",
+        default: "",
+        help: "origins of web pages that may use the data routes with a token, such as https://panel.example; comma-separated",
+        live: true,
+        check: check_origins,
     },
     KeyDefinition {
         name: "peer_listen",

@@ -113,6 +113,15 @@ impl OpenConnection {
         state.exchanges.is_empty() && state.ended_at.is_none_or(|then| self.flushes.load(Ordering::Relaxed) > then)
     }
 
+    /// Whether bytes of a response wait for the client to take them.
+    #[must_use]
+    pub fn is_sending(&self) -> bool {
+        if self.idle_since().is_some() {
+            return !self.is_answered();
+        }
+        self.state().exchanges.iter().any(|(_, reader)| reader.owes_since.is_some())
+    }
+
     /// Since when a reader has kept us waiting past all patience, if one has.
     #[must_use]
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {

@@ -4,7 +4,7 @@
 //! hyper reads it, so hyper answers 400 and closes.
 
 /// Bytes kept of a line: more than the longest name and number that matter.
-const LINE_BYTES: usize = 64;
+pub(super) const LINE_BYTES: usize = 64;
 
 /// What stands where the ambiguity was: never valid in a head or a chunk's size.
 const SPOILT: u8 = 0;

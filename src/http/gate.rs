@@ -17,7 +17,7 @@ use crate::base::limits::NODES_TOLD_MAX;
 use crate::base::{flight, time};
 use crate::http::problem::{Problem, ProblemNote};
 use crate::http::route::{Direct, RefusedRequest, Route, Row, Table};
-use crate::http::{admission, cookie, host, origin, reach};
+use crate::http::{admission, cookie, cors, host, origin, reach};
 use crate::node::Node;
 use crate::node::access::{BadToken, Caller};
 use crate::node::diagnostics::drill;
@@ -146,7 +146,8 @@ impl Gate {
         };
         let mut response = match slot {
             Ok(slot) => {
-                let response = run(request).await;
+                let credential = request.extensions().get().and_then(Caller::credential);
+                let response = admission::download::guard(&gate.node, credential, run(request).await);
                 if let Some(slot) = slot {
                     slot.release();
                 }
@@ -383,6 +384,9 @@ pub(super) fn misdirected(problem: Problem) -> Response {
 /// The path is served, but not by this method.
 fn not_so(gate: &Gate, path: &str, request: &Request) -> Response {
     let methods = gate.table.methods(path).join(", ");
+    if let Some(response) = cors::preflight(&gate.node, request, &methods) {
+        return response;
+    }
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
     let mut response = gate.table.refuse_of(path)(&gate.node, problem, &RefusedRequest::of(request));

@@ -12,13 +12,13 @@ use axum::body::Bytes;
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 use crate::http::connection::OpenConnection;
 use crate::http::frames::Frames;
 use crate::http::framing::Framing;
-use crate::http::malformed;
+use crate::http::{half_close, malformed};
 
 /// Bytes thrown away at a time.
 const WASTE_BYTES: usize = 16 * 1024;
@@ -53,6 +53,10 @@ pub struct Lingering<S> {
     refusal: Bytes,
     closed_for_writing: bool,
     until: Option<Pin<Box<Sleep>>>,
+    /// hyper learns of the end of the input only after the next flush.
+    ends_after_flush: bool,
+    /// When the last bytes arrived.
+    heard_at: Instant,
     /// How long the end of what is sent is kept from hyper.
     ended_until: Option<Pin<Box<Sleep>>>,
 }
@@ -73,6 +77,8 @@ impl<S> Lingering<S> {
             refusal: Bytes::new(),
             closed_for_writing: false,
             until: None,
+            ends_after_flush: false,
+            heard_at: Instant::now(),
             ended_until: None,
         }
     }
@@ -85,6 +91,9 @@ impl<S> Lingering<S> {
 
     /// Bytes came.
     fn heard(&mut self, new: &mut [u8]) {
+        if !new.is_empty() {
+            self.heard_at = Instant::now();
+        }
         // Behind the preface, where that ends here.
         let mut begin = 0;
         if let Protocol::Preface(seen) = self.speaks {
@@ -115,14 +124,20 @@ impl<S> Lingering<S> {
         }
     }
 
-    /// The other side sends no more: whether it may still wait for its answer, as `nc -N` does. One that is gone looks the
-    /// same, so the time for that is short; hyper would give up at once.
+    /// Whether a client whose input has ended still waits for its response ([`half_close`]). hyper would give up at once.
     fn awaits_answer(&mut self, context: &mut Context<'_>) -> bool {
+        if self.speaks == Protocol::Http1 && self.connection.is_sending() {
+            // hyper would drop the rest of the response. If the client is gone, the write fails.
+            self.ends_after_flush = true;
+            return true;
+        }
         if self.speaks != Protocol::Http1 || self.connection.idle_since().is_some() {
             return false;
         }
-        let until = self.ended_until.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
-        until.as_mut().poll(context).is_pending()
+        if self.ended_until.is_none() {
+            self.ended_until = half_close::patience(self.heard_at.elapsed()).map(tokio::time::sleep).map(Box::pin);
+        }
+        self.ended_until.as_mut().is_some_and(|until| until.as_mut().poll(context).is_pending())
     }
 
     /// Nothing came: whether that is too late.
@@ -216,6 +231,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
         let flushed = Pin::new(&mut self.stream).poll_flush(context);
         if flushed.is_ready() {
             self.connection.flushed();
+            if std::mem::take(&mut self.ends_after_flush) {
+                context.waker().wake_by_ref();
+            }
         }
         flushed
     }
@@ -333,6 +351,9 @@ mod tests {
             assert!(end.is_err(), "the answer is still to come");
             if answered {
                 drop(request);
+                let end = tokio::time::timeout(super::LINGER_TIMEOUT / 4, line.server.read(&mut read)).await;
+                assert!(end.is_err(), "the last bytes of the answer are not sent yet");
+                line.server.flush().await.unwrap();
             }
             assert_eq!(line.server.read(&mut read).await.unwrap(), 0);
             assert_eq!(began.elapsed() < super::LINGER_TIMEOUT, answered);

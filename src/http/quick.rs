@@ -11,13 +11,13 @@ use bytes::BytesMut;
 use http_body_util::BodyExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
 use crate::http::answer::Answer;
 use crate::http::connection::Overstayed;
 use crate::http::server::{Conversation, asked_to_stop};
-use crate::http::simple;
+use crate::http::{half_close, simple};
 
 /// Read at once: most requests of devices with their values.
 const READ_BYTES: usize = 8 * 1024;
@@ -96,10 +96,20 @@ where
     }
 }
 
-/// Returns when the client closes the connection, unless it has sent its next request.
+/// Returns when the client no longer waits for the response. A client that has sent its next request still waits.
 async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
-    if !came.is_empty() || matches!(stream.read_buf(came).await, Ok(1..)) {
-        std::future::pending::<()>().await;
+    if !came.is_empty() {
+        return std::future::pending().await;
+    }
+    let since = Instant::now();
+    match stream.read_buf(came).await {
+        Ok(0) => {
+            if let Some(patience) = half_close::patience(since.elapsed()) {
+                sleep(patience).await;
+            }
+        }
+        Ok(_) => std::future::pending().await,
+        Err(_reset) => {}
     }
 }
 
@@ -123,7 +133,9 @@ async fn say<S: AsyncWrite + Unpin>(
         put(value.as_bytes());
         put(b"\r\n");
     }
-    if parts.status != StatusCode::NOT_MODIFIED {
+    let has_body = !matches!(parts.status, StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT);
+    // A response from the router has its length already, and strict clients reject a second one.
+    if has_body && !parts.headers.contains_key(header::CONTENT_LENGTH) {
         put(b"content-length: ");
         put(length.to_string().as_bytes());
         put(b"\r\n");

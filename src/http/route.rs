@@ -208,6 +208,11 @@ impl From<Router> for Faces {
 }
 
 impl Faces {
+    /// The node that serves values; the rescue console has none.
+    pub(super) fn node(&self) -> Option<&Node> {
+        self.gate.as_ref().map(|gate| &gate.node)
+    }
+
     /// Answers a request.
     ///
     /// # Errors

@@ -42,7 +42,7 @@ use crate::http::lingering_close::Lingering;
 use crate::http::problem::Problem;
 use crate::http::route::Faces;
 use crate::http::tls::Tls;
-use crate::http::{answer, handover, quick, tls};
+use crate::http::{answer, cors, handover, quick, tls};
 use crate::node::{Node, worker};
 use crate::proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
@@ -365,14 +365,20 @@ impl Conversation {
             if outdated {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
             }
+            let origin = faces.node().and_then(|node| cors::allowed_origin(node, &request));
             // Boxed, as its state is large and would be moved from hand to hand.
             let answering: BoxFuture<'_, _> = Box::pin(faces.answer(request));
-            let mut response = answered(worker::named("request", answering)).await;
+            let response = answered(worker::named("request", answering)).await;
+            // This may replace the response with a 503, which needs the headers below too.
+            let mut response = answer::hand_over(&connections, exchange, version, response).await;
+            if let Some(origin) = origin {
+                cors::allow(response.headers_mut(), origin);
+            }
             response.headers_mut().insert(header::DATE, date());
             if peer.is_tls() && !peer.is_loopback() {
                 response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
             }
-            Ok(answer::hand_over(&connections, exchange, version, response).await)
+            Ok(response)
         }
     }
 }
@@ -451,9 +457,9 @@ mod tests {
     use axum::Router;
     use tokio::io::AsyncWriteExt;
     use tokio::sync::watch;
-    use tokio::time::timeout;
+    use tokio::time::{Instant, sleep};
 
-    use super::{ConnectionTable, Conversation, OpenConnection, Peer, bind_control, quick, time};
+    use super::{ConnectionTable, LINGER_TIMEOUT, Peer, Server, bind_control};
 
     #[tokio::test]
     async fn only_a_socket_that_nobody_listens_on_makes_room() {
@@ -472,19 +478,24 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_simple_request_is_dropped_when_its_client_closes() {
-        let conversation = Conversation {
-            faces: Arc::new(Router::new().fallback(std::future::pending::<()>).into()),
-            connections: ConnectionTable::new(1),
-            connection: Arc::new(OpenConnection::new(time::mono())),
-            peer: Peer::Local,
-            standstills: 0,
-        };
-        let (mut client, mut stream) = tokio::io::duplex(100);
-        client.write_all(b"DELETE /v1/kv/b/k HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
-        drop(client);
-        let (_stop, stopped) = watch::channel(false);
-        let ended = timeout(Duration::from_secs(1), quick::serve(&mut stream, &conversation, stopped)).await;
-        assert!(matches!(ended, Ok(quick::Ended::Over)));
+    async fn both_paths_drop_a_request_when_its_client_gives_up_and_wait_after_a_half_close() {
+        let (_stop, stop) = watch::channel(false);
+        let faces = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
+        let server = Server { faces, node: None, connections: ConnectionTable::new(4), stop };
+        let second = Duration::from_secs(1);
+        for path in ["/v1/kv/b/k", "/through/hyper"] {
+            for (closes_after, ends_after) in [(second, second), (Duration::ZERO, LINGER_TIMEOUT)] {
+                let (mut client, stream) = tokio::io::duplex(100);
+                client.write_all(format!("DELETE {path} HTTP/1.1\r\nhost: a\r\n\r\n").as_bytes()).await.unwrap();
+                let slot = server.connections.admit([127, 0, 0, 1].into()).await.unwrap();
+                let began = Instant::now();
+                let closing = async {
+                    sleep(closes_after).await;
+                    drop(client);
+                };
+                tokio::join!(Box::pin(server.clone().converse(stream, Peer::Local, slot)), closing);
+                assert_eq!(began.elapsed().as_secs(), ends_after.as_secs(), "{path}");
+            }
+        }
     }
 }

@@ -8,6 +8,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use bytes::{Buf, BytesMut};
 use httparse::EMPTY_HEADER;
 
+use crate::base::limits::HEAD_BYTES_MAX;
+use crate::http::framing::LINE_BYTES;
+
 /// How one begins.
 const BEGINS: [&[u8]; 3] = [b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/"];
 const HEAD_ENDS: u32 = u32::from_be_bytes(*b"\r\n\r\n");
@@ -19,7 +22,7 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
     if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
         return None;
     }
-    let head_bytes = head_bytes(came)?;
+    let head_bytes = head_bytes(came).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
     let head = Bytes::copy_from_slice(came.get(..head_bytes)?);
     let (mut request, body_bytes) = read(&head)?;
     let body = came.get(head_bytes..)?.get(..body_bytes)?;
@@ -62,7 +65,10 @@ fn read(head: &Bytes) -> Option<(Request, usize)> {
         if name == header::CONTENT_LENGTH {
             let is_number = !field.value.is_empty() && field.value.iter().all(u8::is_ascii_digit);
             let length = std::str::from_utf8(field.value).ok().filter(|_| is_number)?.parse().ok()?;
-            if body_bytes.replace(length).is_some() {
+            // `framing` refuses a padded length.
+            let line = head.get(field.name.as_ptr().addr() - head.as_ptr().addr()..)?;
+            let is_short = line.iter().take(LINE_BYTES).any(|byte| *byte == b'\n');
+            if !is_short || body_bytes.replace(length).is_some() {
                 return None;
             }
         } else if name == header::CONNECTION && field.value.eq_ignore_ascii_case(b"keep-alive") {

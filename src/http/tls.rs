@@ -21,6 +21,9 @@ use crate::http::lingering_close::Lingering;
 /// The first byte of every TLS connection: a record with a handshake message in it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
+/// rustls counts the header of a record in its limit; clients count only the content.
+const RECORD_HEADER_BYTES: usize = 5;
+
 /// Tells a browser never to come without TLS again, for a year.
 pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=31536000");
 
@@ -33,12 +36,13 @@ const PLAIN_HTTP: &str = "This port speaks HTTPS: ask again with https:// in fro
 pub struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
 
 impl Tls {
-    /// Shows this certificate.
+    /// Shows this certificate, and sends at most `record_bytes` of content in one record.
     ///
     /// # Errors
     /// Where there is no randomness for the tickets.
-    pub fn new(certificate: Arc<CertifiedKey>) -> Result<Self, rustls::Error> {
-        Ok(Self(Arc::new(RwLock::new(configure(certificate)?))))
+    pub fn new(certificate: Arc<CertifiedKey>, record_bytes: Option<usize>) -> Result<Self, rustls::Error> {
+        let fragment_bytes = record_bytes.map(|bytes| bytes + RECORD_HEADER_BYTES);
+        Ok(Self(Arc::new(RwLock::new(configure(certificate, fragment_bytes)?))))
     }
 
     /// Shows this certificate from the next handshake on. Sessions of before are not resumed.
@@ -46,7 +50,8 @@ impl Tls {
     /// # Errors
     /// As [`Tls::new`]; the one before is shown then.
     pub fn show(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
-        let config = configure(certificate)?;
+        let fragment_bytes = self.0.read().max_fragment_size;
+        let config = configure(certificate, fragment_bytes)?;
         *self.0.write() = config;
         Ok(())
     }
@@ -93,13 +98,17 @@ impl Tls {
 
 /// TLS 1.3 and 1.2 with rustls' own choice of ciphers; HTTP/2 before HTTP/1.1. Tickets, so that millions of devices that
 /// come back cost no memory here.
-fn configure(certificate: Arc<CertifiedKey>) -> Result<Arc<ServerConfig>, rustls::Error> {
+fn configure(
+    certificate: Arc<CertifiedKey>,
+    fragment_bytes: Option<usize>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
     let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.max_fragment_size = fragment_bytes;
     config.ticketer = ring::Ticketer::new()?;
     Ok(Arc::new(config))
 }

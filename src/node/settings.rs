@@ -37,6 +37,8 @@ pub struct Settings {
     pub names: Vec<String>,
     /// `HOST:PORT` of what tasks may call besides this machine.
     pub may_call: Vec<String>,
+    /// Origins of web pages that may use the data routes.
+    pub cors_origins: Vec<String>,
     pub config: Vec<ConfigEntry>,
     /// What is shown to clients; none where nothing speaks HTTPS.
     pub certificate: Option<CertificateView>,

@@ -3,6 +3,7 @@
 
 mod actions;
 mod cluster;
+mod cors;
 mod driver;
 mod first;
 mod house;

@@ -1,0 +1,43 @@
+//! Opens the data routes to web pages of the origins in `cors_origins` (CORS). No response allows credentials, so a page
+//! needs a bearer token and can never use a visitor's console session.
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+
+use crate::node::Node;
+
+/// Seconds for which a browser may cache a preflight.
+const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
+
+/// The request's `Origin`, if the configuration names it and the request is for a data route.
+pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderValue> {
+    let origin = request.headers().get(header::ORIGIN)?;
+    let path = request.uri().path();
+    let is_data = path.starts_with("/v1/kv/") || matches!(path, "/v1/batch" | "/v1/nodes");
+    let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
+    (is_data && node.settings().cors_origins.iter().any(is_it)).then(|| origin.clone())
+}
+
+/// Lets a page of this origin read a response and its headers.
+pub(super) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+    headers.append(header::VARY, HeaderValue::from_static("origin"));
+}
+
+/// Answers the preflight of an allowed origin for a path that takes these methods. `None` for any other request.
+pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option<Response> {
+    if request.method() != Method::OPTIONS || !request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
+        return None;
+    }
+    allowed_origin(node, request)?;
+    let mut headers = HeaderMap::new();
+    headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_str(methods).ok()?);
+    headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);
+    // A `*` would not cover `Authorization`.
+    if let Some(asked) = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+    }
+    Some((StatusCode::NO_CONTENT, headers).into_response())
+}
