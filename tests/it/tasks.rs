@@ -123,7 +123,7 @@ fn a_year_of_cron_in_twenty_zones_equals_an_independent_computation() {
     assert!(computed.status.success(), "{}", String::from_utf8_lossy(&computed.stderr));
     let cases: Vec<(String, String, Vec<u64>)> = serde_json::from_slice(&computed.stdout).unwrap();
     let [from_ms, to_ms] = ["2024-01-01T00:00:00Z", "2025-01-01T00:00:00Z"].map(|at| time::parse_rfc3339(at).unwrap());
-    assert_eq!(cases.len(), 20 * 7);
+    assert_eq!(cases.len(), 20 * 15);
     for (zone, cron, ticks) in &cases {
         let (schedule, mut last_ms) = (Schedule::cron(cron, zone).unwrap(), from_ms);
         for tick_ms in ticks {
@@ -249,6 +249,39 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
     }
     errors_ms.sort_unstable();
     assert!(errors_ms[errors_ms.len() * 9 / 10] < 1500 && errors_ms.last() < Some(&60_000), "{errors_ms:?}");
+}
+
+#[tokio::test]
+async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_days_ahead() {
+    let cluster = Cluster::start(1).await;
+    let (client, tomorrow) = (cluster.client(0), time::rfc3339(time::wall_ms() + 86_400_000));
+    let run_until = async |name: &str, is_ahead: bool| {
+        eventually("a run by the present clock", async || {
+            let taken =
+                ask(&client, "POST", &format!("tasks/{name}/take?as=1.60000.worker&wait=1s"), Value::Null).await;
+            let lease = (taken.status == 200).then(|| taken.json())?;
+            ask(&client, "POST", &format!("tasks/{name}/done"), json!({ "fence": lease["fence"], "outcome": "ok" }))
+                .await;
+            ((lease["tick"].as_str()? > tomorrow.as_str()) == is_ahead).then(|| lease["fence"].as_u64())?
+        })
+        .await
+    };
+    for on in ["one", "each"] {
+        define(&client, on, json!({ "every": "10s", "on": on })).await;
+    }
+    cluster.cut("clock=172800");
+    tokio::join!(run_until("one", true), run_until("each", true));
+    cluster.cut("");
+    for name in ["one", "each"] {
+        let latest = run_until(name, false).await;
+        let (mut fences, mut before) = (Vec::new(), Some(String::new()));
+        while let Some(query) = before {
+            let page = get(&client, &format!("tasks/{name}/runs?limit=1{query}")).await;
+            fences.extend(page["runs"][0]["fence"].as_u64());
+            before = page["next"].as_str().map(|next| format!("&before={next}"));
+        }
+        assert_eq!((fences[0], fences.len() as u64), (latest, latest), "{name}: {fences:?}");
+    }
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use crate::proto::tasks::TaskError;
 pub enum Schedule {
     /// Ticks are the multiples of the interval since 1970.
     Every { interval_ms: u64 },
-    /// A local time that summer time leaves out is due at the end of the gap; one that comes twice is due the first time.
+    /// Days and changes of summer time follow Debian's cron.
     Cron { expression: String, zone: String },
     /// No ticks: a run begins whenever there is none.
     Always,
@@ -106,7 +106,13 @@ struct Calendar {
 impl Calendar {
     fn new(expression: &str, zone: &str) -> Result<Self, TaskError> {
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let parser = parser.sloppy_ranges(true).fixed_time_rule(FixedTimeRule::All).build();
+        // Debian's cron looks only at the first character of a field, so `*/2` counts as a star and `0-23/2` does not.
+        let has_star = |field| expression.split(' ').nth(field).is_some_and(|text| text.starts_with('*'));
+        let [minute, hour, day, weekday] = [0, 1, 2, 4].map(has_star);
+        // A fixed time runs once when summer time repeats or skips it. Other jobs follow the clock.
+        let follows_clock = minute || hour || expression.eq_ignore_ascii_case("@hourly");
+        let rule = if follows_clock { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
+        let parser = parser.sloppy_ranges(true).dom_and_dow(day || weekday).fixed_time_rule(rule).build();
         let cron = parser.parse(expression).map_err(|error| {
             let form = "write minute, hour, day, month and weekday, such as `0 2 * * *`";
             TaskError::invalid("cron", format!("`{expression}` is not understood ({error}); {form}"))
