@@ -31,9 +31,6 @@ pub const TASK_WAIT_MS_MAX: u64 = 60_000;
 pub const TASK_WAITERS_MAX: usize = 256;
 /// Gossip brings the clocks of other nodes this late. A node's own clock is the better one while it is as near to their median.
 pub const CLOCK_REPORT_LAG_MS: u64 = 1000;
-/// A last tick further in the future comes from a wrong clock. A nearer one is waited for, so that no tick runs twice when a
-/// clock goes from a day ahead to a day behind.
-pub const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
 /// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats wait.
 pub const TICKS_PER_ROW_MAX: u64 = 20_000;
 

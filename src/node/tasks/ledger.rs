@@ -20,9 +20,11 @@ use crate::proto::kv::rows::{Depth, Way};
 use crate::proto::tasks::definition::On;
 use crate::proto::tasks::ledger::{BUCKET, Outcome, Row};
 use crate::proto::tasks::schedule::tick_text;
-use crate::proto::tasks::state::{Change, Task};
+use crate::proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
+/// Sorts after every position.
+const END: &str = "~";
 
 /// A page of a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -33,6 +35,15 @@ pub struct RunsView {
     pub next: Option<String>,
     /// Why only the latest rows are there.
     pub incomplete: Option<String>,
+}
+
+/// Consecutive rows of a ledger with their positions, the highest first.
+#[derive(Default)]
+struct Stretch {
+    rows: Vec<(String, RunView)>,
+    has_more: bool,
+    /// Why the rows of the bucket are missing.
+    error: Option<NodeError>,
 }
 
 impl Node {
@@ -100,33 +111,52 @@ impl Node {
     pub async fn task_runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
         // The state first: a row leaves it only after it is in the bucket.
         let task = self.known_task(name).await?;
-        let mut rows = BTreeMap::new();
-        for row in task.rows.all() {
-            let (position, node) = self.position(&task, row);
-            if before.is_none_or(|before| position.as_str() < before) {
-                rows.insert(position, RunView::of_row(row, node));
+        // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
+        // the latest runs until that date.
+        let horizon = format!("{:016x}", self.cluster_time_ms() + CLOCK_STEP_MS_MAX);
+        let ranges = match (task.definition.on, before) {
+            (On::One, _) => vec![""..before.unwrap_or(END)],
+            (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
+            (On::Each, _) => vec![""..before.unwrap_or(&horizon), horizon.as_str()..END],
+        };
+        let mut page = Stretch::default();
+        for range in ranges {
+            if !page.has_more && page.error.is_none() {
+                self.read_rows(&task, range, limit, &mut page).await;
             }
         }
-        let (mut has_more, mut incomplete) = (false, None);
+        let incomplete = match page.error {
+            Some(error) if before.is_some() => return Err(error),
+            error => error.map(|error| format!("older runs cannot be read now: {error}")),
+        };
+        let (mut positions, runs): (Vec<_>, _) = page.rows.into_iter().take(limit).unzip();
+        Ok(RunsView { runs, next: positions.pop().filter(|_| page.has_more), incomplete })
+    }
+
+    /// Appends the highest rows of a range of positions.
+    async fn read_rows(&self, task: &Task, positions: std::ops::Range<&str>, limit: usize, to: &mut Stretch) {
+        let mut rows = BTreeMap::new();
+        for row in task.rows.all() {
+            let (position, node) = self.position(task, row);
+            rows.insert(position, RunView::of_row(row, node));
+        }
         if let Some(bucket) = self.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
-            let after = format!("{prefix}{}", before.unwrap_or("~")).into_bytes();
+            let [lowest, after] = [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
             let range = Range { prefix: prefix.clone().into_bytes(), after, way: Way::Back };
             match self.list_bucket(bucket.id, range, limit, Depth::Whole).await {
                 Ok((page, values)) => {
-                    has_more = page.next.is_some();
+                    to.has_more = page.next.is_some() && page.keys.iter().all(|listed| *listed.key >= *lowest);
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
                         let position = std::str::from_utf8(&listed.key).ok()?.strip_prefix(&prefix)?;
                         let (row, node) = Row::decode(&value?.0)?;
                         Some((position.to_owned(), RunView::of_row(&row, node)))
                     }));
                 }
-                Err(error) if before.is_none() => incomplete = Some(format!("older runs cannot be read now: {error}")),
-                Err(error) => return Err(error),
+                Err(error) => to.error = Some(error),
             }
         }
-        has_more |= rows.len() > limit;
-        let (mut positions, runs): (Vec<_>, _) = rows.into_iter().rev().take(limit).unzip();
-        Ok(RunsView { runs, next: positions.pop().filter(|_| has_more), incomplete })
+        to.rows.extend(rows.into_iter().rev().filter(|(position, _)| positions.contains(&position.as_str())));
+        to.has_more |= to.rows.len() > limit;
     }
 }

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::limits::{
     LEADER_GAP_MS_MAX, PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TASK_STARTS_PER_S_MAX,
-    TICK_AHEAD_MS_MAX,
 };
 use crate::base::time;
 use crate::proto::mutant::Mutant;
@@ -384,8 +383,13 @@ impl Timers {
         };
         let nobody =
             if definition.call.is_some() { "no machine could call it in time" } else { "no program took it in time" };
-        if task.cursor_ms(now_ms) > now_ms + TICK_AHEAD_MS_MAX {
+        if task.must_rewind(now_ms) {
             return Some(Decision::Rewind);
+        }
+        // Stored at once, because the next start with a wrong clock would overwrite the cursor that was set aside.
+        if let Some(cursor_ms) = task.restored_cursor_ms(now_ms) {
+            let note = "the clocks have passed the tick that was set aside; the task continues after it";
+            return pass(Ticks { count: 0, ..Ticks::one(cursor_ms) }, false, Outcome::Skipped, note);
         }
         if let Some(requested_ms) = task.requested_ms().filter(|at_ms| now_ms > at_ms + definition.late_ms) {
             return pass(Ticks::one(requested_ms), true, Outcome::Missed, nobody);

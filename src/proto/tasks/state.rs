@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX, TICK_AHEAD_MS_MAX};
+use crate::base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX};
 use crate::base::shared::Shared;
 use crate::proto::control::Applied;
 use crate::proto::kv::key;
@@ -21,6 +21,10 @@ use crate::proto::tasks::schedule::{Schedule, Ticks, tick_text};
 
 /// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand years.
 pub const FENCE_JUMP: u64 = 1 << 32;
+/// A task waits out a step back of the clocks up to this size, so that an ordinary correction repeats no tick.
+pub const CLOCK_STEP_MS_MAX: u64 = 5 * 60_000;
+/// After a larger step than this, a task does not even wait for ticks that have run.
+const TICK_AHEAD_MS_MAX: u64 = 3 * 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tasks {
@@ -140,7 +144,7 @@ pub enum Decision {
     GiveUp,
     /// Writes the row of ticks that do not run.
     Pass { ticks: Ticks, by_hand: bool, end: End },
-    /// Moves a cursor from the far future to the present.
+    /// Moves a cursor from the future to the present.
     Rewind,
     /// Writes the row of the ticks that a replaced schedule left.
     CloseSchedule { due: Option<Ticks> },
@@ -302,7 +306,8 @@ impl Tasks {
                 replaced: None,
                 ..Task::clone(wanted)
             });
-            task.redefine(wanted.definition.clone(), wanted.cursor_ms);
+            // No scheduler rewinds the cluster's copy of this task, so its cursor may come from a wrong clock.
+            task.redefine(wanted.definition.clone(), wanted.cursor_ms.min(now_ms));
             task.fence = task.fence.max(wanted.fence);
             (task.paused, task.resumed_ms, task.requested_ms) = (wanted.paused, wanted.resumed_ms, wanted.requested_ms);
             self.store(name.clone(), task);
@@ -331,12 +336,37 @@ impl Task {
         (self.requested_ms != self.served_ms).then_some(self.requested_ms)
     }
 
-    /// The moment after which ticks are still to do. A cursor that was set aside counts again when the clock leaps back to it:
-    /// then the early clock was the wrong one.
+    /// The moment after which ticks are still to do.
     #[must_use]
     pub fn cursor_ms(&self, now_ms: u64) -> u64 {
-        let is_back = now_ms > self.cursor_ms + TICK_AHEAD_MS_MAX && self.set_aside_ms <= now_ms + TICK_AHEAD_MS_MAX;
-        if is_back { self.cursor_ms.max(self.set_aside_ms) } else { self.cursor_ms }
+        self.restored_cursor_ms(now_ms).unwrap_or(self.cursor_ms)
+    }
+
+    /// The cursor that was set aside, if the clock has leapt forward to it: then the early clock was the wrong one.
+    #[must_use]
+    pub fn restored_cursor_ms(&self, now_ms: u64) -> Option<u64> {
+        if !(self.cursor_ms + 1..=now_ms).contains(&self.set_aside_ms) {
+            return None;
+        }
+        // A clock that gets there at its normal pace leaves no earlier tick open.
+        let has_leapt = now_ms > self.set_aside_ms + self.definition.late_ms
+            || self.definition.schedule.next(self.cursor_ms).is_some_and(|next_ms| next_ms < self.set_aside_ms);
+        has_leapt.then_some(self.set_aside_ms)
+    }
+
+    /// Whether the clocks went back so far that the cursor holds up a tick that should run. The task cannot know which clock was
+    /// the wrong one, so it follows the present one unless its latest rows show that the next tick has run.
+    #[must_use]
+    pub fn must_rewind(&self, now_ms: u64) -> bool {
+        let ahead_ms = self.cursor_ms.saturating_sub(now_ms);
+        let is_held_up = |tick_ms| tick_ms <= self.cursor_ms && !self.has_run_lately(tick_ms);
+        ahead_ms > TICK_AHEAD_MS_MAX
+            || (ahead_ms > CLOCK_STEP_MS_MAX && self.definition.schedule.next(now_ms).is_some_and(is_held_up))
+    }
+
+    fn has_run_lately(&self, tick_ms: u64) -> bool {
+        self.run.as_ref().is_some_and(|run| run.tick_ms == tick_ms)
+            || self.rows.all().iter().any(|row| row.last_try.is_some() && row.ticks.first_ms == tick_ms)
     }
 
     fn redefine(&mut self, definition: Definition, at_ms: u64) {

@@ -15,7 +15,8 @@ use crate::proto::control::layout::tests::grown;
 use crate::proto::control::{Command, Refused, State};
 
 const MINUTE: u64 = 60_000;
-const YEAR: u64 = 365 * 1440 * MINUTE;
+const DAY: u64 = 1440 * MINUTE;
+const YEAR: u64 = 365 * DAY;
 const START: u64 = 56 * YEAR;
 
 fn put(name: &str, document: Value) -> TaskCommand {
@@ -127,6 +128,39 @@ fn a_clock_that_goes_back_runs_no_tick_again() {
         assert_eq!(site.run_at(START + 11 * MINUTE), None, "{back}");
     }
     assert_eq!(site.run_at(START + 20 * MINUTE), Some(START + 20 * MINUTE));
+}
+
+#[test]
+fn every_tick_runs_on_time_after_a_start_with_a_clock_that_was_ahead() {
+    for (every, interval) in [("10m", 10 * MINUTE), ("1d", DAY), ("7d", 7 * DAY)] {
+        for ahead in [3 * 60 * MINUTE, DAY + 120 * MINUTE, 2 * DAY, YEAR] {
+            let mut site = Site::new(json!({ "every": every }));
+            site.run_at(START + ahead);
+            assert_eq!(site.run_at(START + MINUTE), None);
+            for tick in (1..400).map(|number| START + number * interval) {
+                site.wait(1);
+                assert_eq!(site.run_at(tick), Some(tick), "every {every}, {ahead} ms ahead");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_task_runs_while_the_clock_is_behind_and_misses_nothing_when_it_is_right_again() {
+    for behind in [3 * 60 * MINUTE, 2 * DAY, YEAR] {
+        let mut site = Site::new(json!({ "every": "10m" }));
+        let wrong = START - behind;
+        let times = [START + 10 * MINUTE, wrong - MINUTE, wrong, START + 15 * MINUTE, START + 20 * MINUTE];
+        assert_eq!(times.map(|at| site.run_at(at) == Some(at)), [true, false, true, false, true]);
+        assert_eq!(site.rows(), [("ok", 1), ("skipped", 0), ("ok", 1), ("skipped", 0), ("ok", 1)]);
+    }
+}
+
+#[test]
+fn a_nightly_job_does_not_run_again_when_the_clock_goes_back_over_it() {
+    let mut site = Site::new(json!({ "cron": "0 2 * * *" }));
+    let tick = START + 120 * MINUTE;
+    assert_eq!([tick, START, tick, tick + DAY].map(|at| site.run_at(at)), [Some(tick), None, None, Some(tick + DAY)]);
 }
 
 #[test]

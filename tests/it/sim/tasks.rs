@@ -12,7 +12,7 @@ use crate::proto::tasks::ledger::{End, Outcome, Row};
 use crate::proto::tasks::program::{Holder, Life};
 use crate::proto::tasks::schedule::cluster_time;
 use crate::proto::tasks::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
-use crate::proto::tasks::state::{Change, Leader, TaskCommand, Tasks};
+use crate::proto::tasks::state::{Change, Decision, Leader, TaskCommand, Tasks};
 use crate::queue::Queue;
 use crate::rng::Rng;
 
@@ -90,6 +90,8 @@ struct World {
     fences: BTreeMap<(usize, u64), Fence>,
     /// The ledger's bucket.
     ledgers: [BTreeMap<u64, Row>; 3],
+    /// By task, the last tick that was decided, or the time of a later rewind.
+    decided_ms: BTreeMap<String, u64>,
     counts: Counts,
 }
 
@@ -138,6 +140,7 @@ impl World {
             has_wild_clocks,
             fences,
             ledgers,
+            decided_ms: BTreeMap::new(),
             counts,
         };
         world.elect(0);
@@ -254,8 +257,7 @@ impl World {
 
     fn fault(&mut self) {
         if self.now() >= ROUGH_MS {
-            // Ticks that ran early do not run again, so only time that is still to come can show progress.
-            self.nodes.iter_mut().for_each(|node| node.clock = 1 + u64::from(self.has_wild_clocks));
+            self.nodes.iter_mut().for_each(|node| node.clock = 1);
             for name in NAMES {
                 self.after(0, Event::Commit(Change::Resume { at_ms: self.wall_ms() }.of(name), None));
             }
@@ -341,9 +343,10 @@ impl World {
         let is_report =
             matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, Change::Report { .. }));
         let (before, now_ms) = (tries(&self.log), self.now());
-        if Rc::make_mut(&mut self.log).apply(command).is_err() {
+        if Rc::make_mut(&mut self.log).apply(command.clone()).is_err() {
             return Ok(());
         }
+        self.check_order(command)?;
         self.committed += 1;
         for (task, after) in tries(&self.log).into_iter().enumerate() {
             if let Some(ended) = before[task].filter(|fence| Some(*fence) != after && !is_report) {
@@ -360,7 +363,25 @@ impl World {
         Ok(())
     }
 
-    /// The rows of a task, with its open run, cover all ticks from the first to the present, each once.
+    /// Ticks are decided in rising order. Only a rewind goes back, and only when most clocks went back.
+    fn check_order(&mut self, command: TaskCommand) -> Result<(), String> {
+        let TaskCommand::Change { name, change } = command else { return Ok(()) };
+        let Change::Decide { at_ms, decision, .. } = *change else { return Ok(()) };
+        let decided_ms = self.decided_ms.entry(name.clone()).or_insert(START_MS);
+        let (is_allowed, last_ms) = if let Decision::Begin { tick_ms, by_hand: false, .. } = decision {
+            (tick_ms > *decided_ms || name == "always", tick_ms)
+        } else if let Decision::Pass { ticks, by_hand: false, .. } = decision {
+            (ticks.first_ms > *decided_ms, ticks.last_ms)
+        } else if decision == Decision::Rewind {
+            (self.has_wild_clocks && at_ms + DAY_MS / 2 < *decided_ms, at_ms)
+        } else {
+            return Ok(());
+        };
+        let before_ms = std::mem::replace(decided_ms, last_ms);
+        if is_allowed { Ok(()) } else { Err(format!("`{name}`: {decision:?} after tick {before_ms}")) }
+    }
+
+    /// The rows of a task, with its open run, cover all ticks from the first to the present: each once, unless it was rewound.
     fn check_ledgers(&mut self) -> Result<(), String> {
         let log = Rc::clone(&self.log);
         for (mut rows, name) in std::mem::take(&mut self.ledgers).into_iter().zip(NAMES) {
@@ -374,7 +395,8 @@ impl World {
             if name == "always" {
                 continue;
             }
-            rows.retain(|_, row| !row.by_hand);
+            let was_rewound = rows.values().any(|row| row.ticks.count == 0);
+            rows.retain(|_, row| !row.by_hand && row.ticks.count > 0);
             rows.values().for_each(|row| self.count(row.end.outcome.name()));
             *self.counts.entry("rows of ticks").or_default() += rows.len() as u64;
             let open = log.all[name].run.iter().filter(|run| !run.by_hand).map(|run| (run.tick_ms, run.tick_ms, 1));
@@ -383,12 +405,16 @@ impl World {
             spans.sort_unstable();
             let mut next_ms = START_MS + INTERVAL_MS;
             for (first_ms, last_ms, count) in spans {
-                if first_ms != next_ms || last_ms + INTERVAL_MS != first_ms + count * INTERVAL_MS {
+                let follows = first_ms == next_ms || (was_rewound && first_ms < next_ms);
+                if !follows || last_ms + INTERVAL_MS != first_ms + count * INTERVAL_MS {
                     return Err(format!(
                         "`{name}`: tick {next_ms} is next, and a row has {count} from {first_ms} to {last_ms}"
                     ));
                 }
-                next_ms = last_ms + INTERVAL_MS;
+                next_ms = next_ms.max(last_ms + INTERVAL_MS);
+            }
+            if was_rewound {
+                next_ms = next_ms.min(self.decided_ms[name] + INTERVAL_MS);
             }
             if !(self.wall_ms() - 2000..=self.wall_ms() + INTERVAL_MS).contains(&next_ms) {
                 return Err(format!("`{name}`: the rows end before tick {next_ms}, and it is {}", self.wall_ms()));
