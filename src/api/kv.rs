@@ -18,6 +18,7 @@ use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::list::{Listed, Range};
 use crate::node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
+use crate::proto::access::scope::Need;
 use crate::proto::kv::key::Key;
 use crate::proto::kv::object::apply::Refusal;
 use crate::proto::kv::object::{Action, Sibling, check_content_type, coding};
@@ -180,11 +181,16 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     match node.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => Ok(Json(receipt)),
-        Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) => {
+        Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) if parts.extensions.get().is_some_and(may_read) => {
             Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// The gate has checked that the caller reaches the key, but only for a write.
+fn may_read(caller: &Caller) -> bool {
+    caller.may(Need::ReadValues)
 }
 
 /// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
