@@ -23,6 +23,7 @@ pub mod dev;
 pub mod doctor;
 pub mod events;
 pub mod install;
+mod invite;
 pub mod kv;
 pub mod load;
 pub mod logs;
@@ -207,7 +208,7 @@ pub enum Command {
     Shared,
     /// The machines that have a key, and their copies of it
     Where(cluster::WhereArguments),
-    /// Print the command that adds a new machine
+    /// Print the command that adds a machine; list or remove invites
     Invite(cluster::InviteArguments),
     /// Take a machine out; its data is copied to the others first
     Leave(cluster::LeaveArguments),

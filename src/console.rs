@@ -10,7 +10,7 @@ use crate::console::data::imports::Imports;
 use crate::console::inside::{convergence, runtime, timeline};
 use crate::console::live::Drawn;
 use crate::console::members::one;
-use crate::console::settings::{audit, backups, password, running, tokens, updates, users};
+use crate::console::settings::{audit, backups, invites, password, running, tokens, updates, users};
 use crate::http::route::{Route, RouteSet};
 use crate::node::Node;
 use crate::proto::access::scope::Need;
@@ -188,6 +188,8 @@ const ROUTES: &[Route] = &[
     Route::new("POST", "/settings/tokens", Need::Admin, "Make a token; its secret is shown once", || post(tokens::add)),
     Route::new("GET", tokens::ONE, Need::Admin, "One token", || get(tokens::show)),
     Route::new("POST", tokens::REMOVE, Need::Admin, "Remove a token", || post(tokens::remove)),
+    Route::new("GET", "/settings/invites", Need::Admin, "Open invites", || get(invites::list)),
+    Route::new("POST", "/settings/invites/{id}/remove", Need::Admin, "Remove an invite", || post(invites::remove)),
     Route::new("GET", "/settings/certificates", Need::Observe, "Authority and certificate", || {
         get(running::certificates)
     }),

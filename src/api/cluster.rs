@@ -105,6 +105,7 @@ pub async fn invite(
     let ttl = ttl.map_or(INVITE_TTL, Duration::from_millis);
     let invitation = node.invite(&caller, ttl, document.replaces.as_deref(), document.gone_for_good).await?;
     let made = json!({
+        "id": invitation.id,
         "token": invitation.token,
         "expires_at": time::rfc3339(invitation.expires_ms),
         "seeds": invitation.seeds,
@@ -112,6 +113,21 @@ pub async fn invite(
         "devices": invitation.devices,
     });
     Ok((StatusCode::CREATED, Json(made)))
+}
+
+/// `GET /v1/invites`.
+pub async fn list_invites(State(node): State<Node>) -> Result<Json<Value>, Problem> {
+    Ok(Json(json!({ "invites": node.invites().list().await? })))
+}
+
+/// `DELETE /v1/invites/{id}`.
+pub async fn remove_invite(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.invites().remove(&caller, &path::segment(uri.path(), 2)?).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /v1/members/{id}/leave`.

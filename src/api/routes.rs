@@ -158,6 +158,10 @@ pub const ROUTES: &[Route] = &[
     }),
     Route::new("GET", WHERE_EMPTY, Need::Observe, "An empty key is refused", || get(cluster::key_location)),
     Route::new("POST", "/v1/invites", Need::Admin, "An invite for one machine; shown once", || post(cluster::invite)),
+    Route::new("GET", "/v1/invites", Need::Admin, "Open invites, without their secrets", || get(cluster::list_invites)),
+    Route::new("DELETE", "/v1/invites/{id}", Need::Admin, "Remove an invite by number", || {
+        delete(cluster::remove_invite)
+    }),
     Route::new("POST", "/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", || {
         post(cluster::leave)
     }),

@@ -131,7 +131,11 @@ pub async fn take(
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
-    let taken = node.take_task(&name, life, Duration::from_millis(wait_ms)).await?;
+    let taken = tokio::select! {
+        biased;
+        error = node.access_lost(&caller) => return Err(error.into()),
+        taken = node.take_task(&name, life, Duration::from_millis(wait_ms)) => taken?,
+    };
     Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease(taken).into_response()))
 }
 

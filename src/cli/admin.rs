@@ -203,7 +203,7 @@ fn read_password(file: Option<&PathBuf>) -> Result<String, Failure> {
     Ok(line.trim_end_matches(['\n', '\r']).to_owned())
 }
 
-fn list(document: &Value, name: &str, columns: &[&str], as_json: bool) {
+pub(super) fn list(document: &Value, name: &str, columns: &[&str], as_json: bool) {
     if as_json {
         output::json(document);
         return;

@@ -1,9 +1,6 @@
 //! The cluster at a terminal: `members`, `ring`, `where`, `invite`, `leave`, `remove`,
 //! `replace`, `drain` and `undrain`.
 
-use std::fs::OpenOptions;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -12,7 +9,9 @@ use serde_json::{Value, json};
 
 use crate::base::exit::Exit;
 use crate::base::listen::EVERYWHERE;
+use crate::base::user_file;
 use crate::cli::client::{Client, escape};
+use crate::cli::invite::InviteCommand;
 use crate::cli::output::{Done, Failure};
 use crate::cli::{output, prompt};
 
@@ -72,6 +71,8 @@ pub struct WhereArguments {
 /// `ringfort invite`.
 #[derive(Args, Debug)]
 pub struct InviteArguments {
+    #[command(subcommand)]
+    command: Option<InviteCommand>,
     /// How long it is good, such as 24h, 7d at most
     #[arg(long, default_value = "24h")]
     ttl: String,
@@ -388,13 +389,15 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
 /// # Errors
 /// Of the node or the way to it.
 pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
+    if let Some(command) = &arguments.command {
+        return command.run(client, as_json).await;
+    }
     let made = client.tell(Method::POST, "/v1/invites", &json!({ "ttl": arguments.ttl })).await?;
     let Some(path) = &arguments.save else {
         show_invite(made, as_json);
         return Ok(());
     };
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(cell(&made, "/token").as_bytes()))
+    user_file::write_new_secret(path, cell(&made, "/token").as_bytes())
         .map_err(|error| Failure::io(path.display(), &error))
 }
 
@@ -413,6 +416,9 @@ fn show_invite(mut made: Value, as_json: bool) {
         "run this command on the new machine; it lets in one machine, until {}, and is shown once",
         cell(&made, "/expires_at")
     ));
+    if let Some(id) = made.get("id") {
+        output::note(format_args!("keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"));
+    }
     output::note(format_args!(
         "firewall: the new machine must reach {} over TCP, and all of them must reach the new machine at TCP port 7400 (or \
          the port of its --peer-listen); if it is behind NAT, add --advertise ADDRESS",

@@ -144,7 +144,7 @@ const MENU: [Entry; 6] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 17] = [
+const TABS: [Entry; 18] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -156,6 +156,7 @@ const TABS: [Entry; 17] = [
     entry(Section::Activity, "Support", "/support", Need::Observe),
     entry(Section::Access, "Users", "/settings/users", Need::Admin),
     entry(Section::Access, "Tokens", "/settings/tokens", Need::Admin),
+    entry(Section::Access, "Invites", "/settings/invites", Need::Admin),
     entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
     entry(Section::Access, "Your password", "/settings/password", Need::Admin),
     entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),

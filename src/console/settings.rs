@@ -9,6 +9,7 @@ use crate::proto::access::scope::Scope;
 
 pub mod audit;
 pub mod backups;
+pub mod invites;
 pub mod password;
 pub mod running;
 pub mod tokens;

@@ -1,5 +1,5 @@
 //! A request takes a slot only when its whole body has arrived: a thousand clients that send theirs byte by byte would
-//! otherwise keep everyone else out.
+//! otherwise keep everyone else out. A body fails if its sender loses access while it arrives.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -14,8 +14,12 @@ use hyper::body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::node::Node;
+use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
+use crate::proto::access::credential::Credential;
+
+pub mod download;
 
 /// The place of a request, until its answer is made.
 pub enum Held {
@@ -62,7 +66,16 @@ pub async fn take_slot(node: &Node, request: &mut Request) -> Result<Held, NodeE
         return Err(NodeError::Busy);
     }
     let (shelf, body) = (PermitSlot::default(), std::mem::take(request.body_mut()));
-    let arriving = Arriving { node: node.clone(), body, shelf: shelf.clone(), in_line: None, arrived: false };
+    let credential = request.extensions().get().and_then(Caller::credential);
+    let arriving = Arriving {
+        node: node.clone(),
+        body,
+        shelf: shelf.clone(),
+        in_line: None,
+        arrived: false,
+        credential,
+        waited: false,
+    };
     *request.body_mut() = Body::new(arriving);
     Ok(Held::WithBody(shelf))
 }
@@ -74,6 +87,9 @@ struct Arriving {
     /// The body has ended, and the request waits for a slot.
     in_line: Option<BoxFuture<'static, Result<Permit, NodeError>>>,
     arrived: bool,
+    credential: Option<Credential>,
+    /// The body did not arrive with the head, so the gate's check may be out of date.
+    waited: bool,
 }
 
 impl Arriving {
@@ -95,7 +111,16 @@ impl HttpBody for Arriving {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let frame = if self.in_line.is_some() { None } else { ready!(Pin::new(&mut self.body).poll_frame(context)) };
+        if self.waited
+            && let Some(credential) = &self.credential
+            && let Err(error) = self.node.check_credential(credential)
+        {
+            return Poll::Ready(Some(Err(error.into())));
+        }
+        let polled =
+            if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };
+        self.waited |= polled.is_pending();
+        let frame = ready!(polled);
         if frame.is_none() && !self.arrived {
             let permit = ready!(self.poll_permit(context));
             self.arrived = true;

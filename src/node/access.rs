@@ -11,15 +11,19 @@ use crate::base::redact::Redacted;
 use crate::base::{checksum, codec, rng, time};
 use crate::control::consensus::Consensus as _;
 use crate::node::Node;
+use crate::node::cluster::invites::Invites;
 use crate::node::error::NodeError;
 use crate::proto::access::audit::{By, Via};
+use crate::proto::access::credential::Credential;
+use crate::proto::access::maker::Maker;
 use crate::proto::access::rights::{Area, Rights};
 use crate::proto::access::scope::{Need, Scope};
 use crate::proto::access::{rights, scope};
-use crate::proto::control::{Applied, Command, Refused, SessionKey, Token};
+use crate::proto::control::{Applied, Command, Refused, SessionKey, State, Token};
 
 pub mod audit;
 pub mod certificate;
+pub mod departure;
 pub mod hasher;
 mod operators;
 pub mod refusals;
@@ -43,6 +47,8 @@ pub struct Caller {
     pub from: Option<IpAddr>,
     /// Which session, where they came in with one.
     pub session: Option<SessionKey>,
+    /// The number of their token, if they sent one.
+    pub token: Option<u64>,
 }
 
 impl Caller {
@@ -55,7 +61,29 @@ impl Caller {
     /// Nobody in particular.
     #[must_use]
     pub fn anonymous(from: Option<IpAddr>) -> Self {
-        Self { name: "anonymous".into(), scopes: [].into(), only: [].into(), via: Via::Anonymous, from, session: None }
+        Self {
+            name: "anonymous".into(),
+            scopes: [].into(),
+            only: [].into(),
+            via: Via::Anonymous,
+            from,
+            session: None,
+            token: None,
+        }
+    }
+
+    /// The token or session; `None` for the local owner and for anonymous callers.
+    #[must_use]
+    pub fn credential(&self) -> Option<Credential> {
+        let session = || self.session.map(|key| Credential::Session(key, Arc::clone(&self.scopes)));
+        self.token.map(Credential::Token).or_else(session)
+    }
+
+    /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
+    pub(super) fn as_maker(&self, state: &State) -> Result<Maker, NodeError> {
+        let now_ms = time::wall_ms();
+        let valid = self.credential().is_none_or(|credential| credential.is_valid(state, now_ms));
+        Maker::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(revoked)
     }
 
     /// Whether this caller may.
@@ -103,9 +131,13 @@ impl Caller {
     }
 
     /// As the audit names it, now.
-    fn by(&self) -> By {
+    pub(super) fn by(&self) -> By {
         By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: time::wall_ms() }
     }
+}
+
+fn revoked() -> NodeError {
+    NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
 }
 
 /// Why a bearer token or a session does not open anything. Told apart in the log only.
@@ -137,7 +169,7 @@ impl Node {
         let hash = checksum::sha256(&[bearer.as_bytes()]);
         let state = self.state();
         // Hashes of 256 random bits may be compared plainly: what the time tells is not the secret.
-        let token = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
+        let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
         match token.expires_ms {
             Some(expires) if time::wall_ms() >= expires => Err(BadToken::Expired),
             Some(_) | None => Ok(Caller {
@@ -147,8 +179,50 @@ impl Node {
                 via: Via::Token,
                 from,
                 session: None,
+                token: Some(*id),
             }),
         }
+    }
+
+    /// Checks that the caller of an open request has not lost access since the request began.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`] or [`NodeError::NotAMember`].
+    pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
+        caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
+    }
+
+    /// The same for a credential alone.
+    ///
+    /// # Errors
+    /// As [`Node::recheck`].
+    pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
+        self.check_membership()?;
+        if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
+    }
+
+    /// Returns when a change of the control state leaves the caller without access.
+    pub async fn access_lost(&self, caller: &Caller) -> NodeError {
+        let mut moved = self.moved();
+        loop {
+            if let Err(error) = self.recheck(caller) {
+                return error;
+            }
+            if moved.changed().await.is_err() {
+                return NodeError::Stopping;
+            }
+        }
+    }
+
+    /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
+    pub(super) fn check_membership(&self) -> Result<(), NodeError> {
+        if self.0.cast_out.get().is_some() { Err(NodeError::NoContact { age: None }) } else { Ok(()) }
+    }
+
+    /// The cluster's invites.
+    #[must_use]
+    pub fn invites(&self) -> Invites<'_> {
+        Invites::new(&self.0.consensus)
     }
 
     /// Commits a command in a caller's name, with an entry in the audit where it changes something.
@@ -213,6 +287,7 @@ impl Node {
         let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
         let what = format!("removes token {id}, `{}`", token.name);
         self.order_in_words(caller, what, Command::RemoveToken { id: *id }).await?;
+        self.invites().remove_revoked(caller).await;
         Ok(())
     }
 

@@ -9,6 +9,7 @@ pub mod durability;
 pub mod find;
 pub mod handoff;
 pub mod hints;
+pub mod invites;
 pub mod join;
 pub(in crate::node) mod links;
 pub mod locate;

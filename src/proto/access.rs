@@ -2,6 +2,8 @@
 
 pub mod audit;
 pub mod certificate;
+pub mod credential;
+pub mod maker;
 pub mod password;
 pub mod rights;
 pub mod scope;

@@ -21,6 +21,7 @@ use crate::store::data_dir;
 
 pub mod operators;
 pub mod peer;
+pub mod removed;
 pub mod server;
 
 /// Who a node is.

@@ -133,6 +133,8 @@ async fn is_refused(cluster: &Cluster, node: usize) {
     let made = call(&cluster.owner(node), "PUT", "/v1/buckets/old", &[], "{}").await;
     assert_eq!(made.problem(), (503, "no_control".to_owned()));
     let put = call(&cluster.client(node), "PUT", "/v1/kv/t/old", &[], "old").await;
+    assert_eq!(put.problem(), (503, "not_a_member".to_owned()));
+    let put = call(&cluster.owner(node), "PUT", "/v1/kv/t/old", &[], "old").await;
     // It stores nothing any more, not even for itself.
     assert_eq!(put.problem(), (503, "no_quorum".to_owned()));
     assert_eq!(call(&cluster.client(2), "GET", "/v1/kv/t/old", &[], "").await.status, 404);

@@ -447,6 +447,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/users/{name}/remove", "DELETE", "/v1/users/{name}"),
     ("/settings/tokens", "POST", "/v1/tokens"),
     ("/settings/tokens/{id}/remove", "DELETE", "/v1/tokens/{id}"),
+    ("/settings/invites/{id}/remove", "DELETE", "/v1/invites/{id}"),
     ("/settings/configuration/reload", "POST", "/v1/config/reload"),
     ("/settings/backups/restore", "POST", "/v1/restore"),
     ("/settings/updates", "POST", "/v1/update"),
@@ -487,3 +488,5 @@ fn whatever_a_button_changes_a_token_can_change_too() {
     }
     assert_eq!(buttons.len(), PAIRS.len() + OF_A_BROWSER.len(), "a button is named twice");
 }
+#[path = "revocation.rs"]
+mod revocation;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::operations::{Content, Described, body, made, plain};
+use super::operations::{Content, Described, body, made, plain, removed};
 use super::schemas::reference;
 use crate::api::routes::WHERE_KEY;
 
@@ -26,11 +26,9 @@ pub fn describe(method: &str, path: &str) -> Option<Described> {
             ];
             Described { parameters: Vec::new(), body, responses }
         }
-        ("POST", "/v1/invites") => {
-            let mut invite = made("InviteWish", "Invite", json!({ "ttl": "24h" }));
-            invite.responses.retain(|(status, ..)| ![200].contains(status));
-            invite
-        }
+        ("GET", "/v1/invites") => plain(vec![(200, "Open invites, oldest first", Content::Json("Invites"))]),
+        ("DELETE", "/v1/invites/{id}") => remove_invite(),
+        ("POST", "/v1/invites") => make_invite(),
         ("POST", "/v1/members/{id}/leave") => {
             let mut leave = ordered(200, "It gives away what it owns, or did so already", "Part", None);
             leave.responses.retain(|(status, ..)| ![400, 408, 413, 422].contains(status));
@@ -142,4 +140,17 @@ fn ordered(status: u16, done: &'static str, view: &'static str, body: Option<Val
         (507, "The disk is full; nothing was changed", Content::Problem),
     ];
     Described { parameters: Vec::new(), body, responses }
+}
+
+fn make_invite() -> Described {
+    let mut invite = made("InviteWish", "Invite", json!({ "ttl": "24h" }));
+    invite.responses.retain(|(status, ..)| *status != 200);
+    invite
+}
+
+fn remove_invite() -> Described {
+    let mut remove = removed();
+    remove.responses.retain(|(status, ..)| ![409, 422].contains(status));
+    remove.responses.push((422, "A machine has already joined with this invite", Content::Problem));
+    remove
 }

@@ -2,6 +2,7 @@
 //! is a user who has a password and may observe the node.
 
 use crate::base::limits::OPERATORS_EVERY;
+use crate::node::access::departure;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::access::scope::Need;
@@ -10,8 +11,12 @@ use crate::store::identity::operators;
 use crate::store::identity::operators::{Operator, Operators};
 
 impl Node {
-    /// Keeps the file as the control state is, until the node stops.
+    /// Keeps `identity/` in step with the control state until the node stops: the operators, and the node's own removal.
     pub async fn keep_operators(self) {
+        tokio::join!(self.copy_operators(), departure::watch(self.clone()));
+    }
+
+    async fn copy_operators(&self) {
         let mut moved = self.moved();
         let mut again = tokio::time::interval(OPERATORS_EVERY);
         again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -27,7 +32,7 @@ impl Node {
     }
 
     async fn note_operators(&self, written: &mut Option<Operators>) {
-        let wanted = operators_of(&self.state());
+        let wanted = if self.check_membership().is_ok() { operators_of(&self.state()) } else { Operators::new() };
         if written.as_ref() == Some(&wanted) {
             return;
         }

@@ -131,12 +131,13 @@ impl Node {
     /// [`SignInError`].
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
-        let Some(user) = self.take_link(code) else {
+        let taken = self.take_link(code).await.inspect_err(|_| self.0.doorman.guard().not_carried_out(&attempt))?;
+        let Some(link) = taken else {
             self.note_failure(link::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         };
         self.0.doorman.guard().succeeded(&attempt);
-        self.begin_session(&user, from, "signs in with a one-time link", None).await
+        self.begin_session(&link.user, from, "signs in with a one-time link", Some(link.password_hash)).await
     }
 
     /// Gives a signed-in user a new password, if it knows the current one; a wrong one counts as a failed sign-in. All
@@ -169,7 +170,7 @@ impl Node {
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
             ordered => ordered?,
         };
-        self.drop_links(&caller.name);
+        self.end_revoked(caller).await;
         Ok(begun)
     }
 
@@ -208,25 +209,12 @@ impl Node {
     /// Whether a caller who came in earlier would still be let in now, for what goes on for long.
     #[must_use]
     pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
+        let Some(credential) = caller.credential() else { return caller.may(need) };
         let state = self.state();
-        let now_ms = time::wall_ms();
-        match caller.via {
-            Via::Local => true,
-            Via::Anonymous => need == Need::Nothing,
-            Via::Token => state.tokens.values().any(|token| {
-                token.name == *caller.name
-                    && token.expires_ms.is_none_or(|expires| now_ms < expires)
-                    && need.met_by(&token.rights.scopes)
-                    // What goes on for long tells of everything.
-                    && token.rights.only.is_empty()
-            }),
-            Via::Session => {
-                let session = caller.session.and_then(|key| state.sessions.get(&key));
-                let session = session.filter(|session| now_ms < session.expires_ms);
-                let user = session.and_then(|session| state.users.get(&session.user));
-                user.is_some_and(|user| need.met_by(&user.scopes))
-            }
-        }
+        // Streams are not filtered by a token's limits.
+        caller.only.is_empty()
+            && self.check_membership().is_ok()
+            && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
     }
 
     /// The hash that this is the password of, if it is the user's; a wrong one, and an unknown user's, counts.
@@ -236,6 +224,7 @@ impl Node {
         password: Redacted<String>,
         from: Option<IpAddr>,
     ) -> Result<String, SignInError> {
+        self.check_membership()?;
         let attempt = self.attempt(name, from)?;
         // Longer ones are nobody's; they take the time of a wrong one without being worked on.
         let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;

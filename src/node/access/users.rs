@@ -38,7 +38,7 @@ impl Node {
     ) -> Result<bool, NodeError> {
         let user = self.new_user(name, password, scopes).await?;
         let applied = self.order(caller, Command::PutUser { name: name.to_owned(), user }).await?;
-        self.drop_links(name);
+        self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
@@ -54,7 +54,7 @@ impl Node {
         }
         let password_hash = self.hash_new(name, password).await?;
         self.order(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
-        self.drop_links(name);
+        self.end_revoked(caller).await;
         Ok(())
     }
 
@@ -71,6 +71,7 @@ impl Node {
             Command::PutUser { name: name.to_owned(), user }
         };
         let applied = self.order(caller, command).await?;
+        self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
@@ -81,8 +82,14 @@ impl Node {
     /// [`NodeError::NotFound`] and others.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
-        self.drop_links(name);
+        self.end_revoked(caller).await;
         Ok(())
+    }
+
+    /// Discards the links and invites that a change of a user has made invalid.
+    pub(super) async fn end_revoked(&self, caller: &Caller) {
+        self.drop_invalid_links();
+        self.invites().remove_revoked(caller).await;
     }
 
     /// All users by name.

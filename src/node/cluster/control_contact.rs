@@ -1,5 +1,6 @@
 //! Requires contact with the control group for actions of operators and admins. So a revoked token cannot take those actions
-//! on a node that is cut off. The machine's owner is exempt. All other requests work without contact.
+//! on a node that is cut off. The machine's owner is exempt. All other requests work without contact, unless the
+//! node is no longer a member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -56,8 +57,11 @@ impl Node {
     /// Waits a moment for contact where this needs it, as an election may be under way.
     ///
     /// # Errors
-    /// [`NodeError::NoContact`].
+    /// [`NodeError::NoContact`], or [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
+        if matches!(caller.via, Via::Token | Via::Session) {
+            self.check_membership()?;
+        }
         let deadline = time::mono() + CONTROL_CONTACT_PATIENCE;
         while !goes_without(caller, need) && self.control_age().is_some() {
             if time::mono() >= deadline {

@@ -22,7 +22,7 @@ use crate::proto::access::audit::{By, Via};
 use crate::proto::cluster::invite;
 use crate::proto::cluster::invite::JoinToken;
 use crate::proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
-use crate::proto::control::members::{Admission, Change};
+use crate::proto::control::members::{Admission, Change, Invite};
 use crate::proto::control::{Applied, Command, Refused};
 use crate::store::identity::{Identity, IdentityError};
 use crate::store::{data_dir, identity};
@@ -194,11 +194,7 @@ async fn admit(node: &Node, from: SocketAddr, knock: JoinRequest) -> JoinRespons
         release,
         at_ms: time::wall_ms(),
     };
-    let by = By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
-    let command = Command::Cluster(Change::Admit(Box::new(admission)));
-    let what = command.in_words();
-    let applied = node.0.consensus.propose(Command::Ordered { by, what, command: Box::new(command) }).await;
-    let id = match applied.map_err(NodeError::from) {
+    let id = match propose(node, from, admission).await {
         Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
         Err(error @ NodeError::Control(Refused::Taken { .. })) => {
             return JoinResponse::Refused(format!("{error}; start this machine with another --name"));
@@ -229,6 +225,15 @@ async fn admit(node: &Node, from: SocketAddr, knock: JoinRequest) -> JoinRespons
     }))
 }
 
+async fn propose(node: &Node, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
+    node.check_membership()?;
+    node.invites().check(&admission.secret_hash).await?;
+    let by = By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
+    let command = Command::Cluster(Change::Admit(Box::new(admission)));
+    let what = command.in_words();
+    Ok(node.0.consensus.propose(Command::Ordered { by, what, command: Box::new(command) }).await?)
+}
+
 /// As many addresses as a token holds: of each node its first, then of each its second.
 fn spread(neighbours: &[Neighbour]) -> Vec<String> {
     let nth = |at: usize| neighbours.iter().filter_map(move |neighbour| neighbour.addresses.get(at).cloned());
@@ -237,6 +242,7 @@ fn spread(neighbours: &[Neighbour]) -> Vec<String> {
 
 /// An invite as it is shown, once.
 pub struct Invitation {
+    pub id: u64,
     pub token: String,
     /// Wall milliseconds after which it opens nothing.
     pub expires_ms: u64,
@@ -317,12 +323,12 @@ impl Node {
         let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
         let made_ms = time::wall_ms();
         let expires_ms = made_ms.saturating_add(time::millis(ttl));
-        let change = Change::Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces };
-        self.order(caller, Command::Cluster(change)).await?;
+        let invite = Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces, used_by: None };
+        let id = self.invites().add(caller, invite).await?;
         let authority = self.authority().sha256;
         let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
         let (command, devices) = line(&token, &listen::everywhere(self.listens()));
-        Ok(Invitation { token, expires_ms, seeds, command, devices })
+        Ok(Invitation { id, token, expires_ms, seeds, command, devices })
     }
 }
 

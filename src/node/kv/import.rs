@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::base::{rng, time};
+use crate::base::{compressed, rng, time};
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
@@ -129,7 +129,10 @@ impl Node {
         check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
         // Refused before it is sent; but a slow upload takes no place from others.
         drop(self.long_job()?);
-        let file = self.take_in(body).await?;
+        let file = self.take_in(body).await;
+        // First, because lost access is also a reason why an upload breaks off.
+        self.recheck(caller)?;
+        let file = file?;
         let place = self.long_job()?;
         let shape = options.shape.clone();
         let read = worker::block("reading a file", move || Survey::of(&file, &shape).map(|survey| (file, survey)));
@@ -137,6 +140,10 @@ impl Node {
         survey.check(&options.shape)?;
         let made = match self.view_with(name).await {
             Ok(_) => false,
+            Err(_missing) if !caller.only.is_empty() => {
+                let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
+                return Err(caller.out_of_reach(&why));
+            }
             Err(_missing) => self.put_bucket(caller, name, survey.options()).await?,
         };
         let bucket = self.view_with(name).await?.named(name)?.clone();
@@ -224,9 +231,9 @@ fn unreadable(error: &io::Error) -> NodeError {
     NodeError::Unsuitable(format!("{error}; nothing was stored"))
 }
 
-fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<&'f File>> {
+fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
-    Rows::open(file, shape, time::wall_ms())
+    Rows::open(compressed::gunzipped(file)?, shape, time::wall_ms())
 }
 
 /// What the first reading finds.

@@ -43,10 +43,10 @@ impl State {
         (admins.next() == Some(name) && admins.next().is_none()).then_some(name)
     }
 
-    /// The token with this hash.
+    /// The token with this hash, and its number.
     #[must_use]
-    pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<&Token> {
-        self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get(id))
+    pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
+        self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get_key_value(id))
     }
 
     pub(super) fn add_token(&mut self, token: Token) -> Result<Applied, Refused> {

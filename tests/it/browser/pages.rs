@@ -77,6 +77,7 @@ const PAGES: &[(&str, &str)] = &[
     ("user", "/settings/users/keeper"),
     ("tokens", "/settings/tokens"),
     ("token", "/settings/tokens/1"),
+    ("invites", "/settings/invites"),
     ("certificates", "/settings/certificates"),
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),

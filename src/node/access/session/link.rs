@@ -10,14 +10,31 @@ use crate::base::{checksum, codec, time};
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::{Node, access};
-use crate::proto::control::{Command, Refused};
+use crate::proto::access::maker::Maker;
+use crate::proto::control::{Command, Refused, State};
 
 /// What wrong codes count under, which can be no user's name.
 pub(super) const THROTTLED_AS: &str = "<link>";
 
-struct Link {
-    user: String,
+pub(super) struct Link {
+    pub user: String,
+    /// The user's password hash when the link was made.
+    pub password_hash: String,
+    /// Tells the user from a later one with the same name.
+    user_made_ms: u64,
+    maker: Maker,
+    made_ms: u64,
     until: Instant,
+}
+
+impl Link {
+    /// Decided by the control state, because any node can change the user or the maker.
+    fn is_valid(&self, state: &State) -> bool {
+        let user = state.users.get(&self.user);
+        self.until > time::mono()
+            && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
+            && self.maker.still_backs(state, self.made_ms, time::wall_ms())
+    }
 }
 
 /// Links that wait to be used, by the hash of their code.
@@ -39,19 +56,25 @@ impl Node {
     /// # Errors
     /// [`NodeError::NotFound`], or [`Refused::Full`] where too many wait to be used.
     pub async fn make_link(&self, caller: &Caller, user: &str, ttl: Duration) -> Result<SignInLink, NodeError> {
-        if !self.state().users.contains_key(user) {
-            return Err(NodeError::NotFound { what: "user", name: user.to_owned() });
-        }
+        self.0.consensus.catch_up().await?;
+        let state = self.state();
+        let known = state.users.get(user).ok_or_else(|| NodeError::NotFound { what: "user", name: user.to_owned() })?;
+        let link = Link {
+            user: user.to_owned(),
+            password_hash: known.password_hash.clone(),
+            user_made_ms: known.made_ms,
+            maker: caller.as_maker(&state)?,
+            made_ms: time::wall_ms(),
+            until: time::mono() + ttl,
+        };
         let code = codec::base64url(&access::random()?);
-        let now = time::mono();
+        self.drop_invalid_links();
         {
             let mut links = self.0.doorman.links.lock();
-            links.0.retain(|_, link| link.until > now);
             if links.0.len() >= SIGN_IN_LINKS_MAX {
                 let full = Refused::Full { what: "sign-in links waiting to be used", max: SIGN_IN_LINKS_MAX };
                 return Err(NodeError::Control(full));
             }
-            let link = Link { user: user.to_owned(), until: now + ttl };
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
         let what = format!("makes a one-time sign-in link for user `{user}`");
@@ -60,16 +83,21 @@ impl Node {
         Ok(SignInLink { code: Redacted::new(code), expires_ms })
     }
 
-    /// Ends a user's links: whoever has one must not come back as somebody else of that name, or past a new password.
-    pub(in crate::node) fn drop_links(&self, user: &str) {
+    pub(in crate::node) fn drop_invalid_links(&self) {
         let mut links = self.0.doorman.links.lock();
-        links.0.retain(|_, link| link.user != user);
+        let state = self.state();
+        links.0.retain(|_, link| link.is_valid(&state));
     }
 
-    /// The user of a link, which is used up.
-    pub(super) fn take_link(&self, code: &str) -> Option<String> {
-        let mut links = self.0.doorman.links.lock();
-        let link = links.0.remove(&checksum::sha256(&[code.as_bytes()]))?;
-        (link.until > time::mono()).then_some(link.user)
+    /// Uses up a link, and returns it if it is still valid.
+    pub(super) async fn take_link(&self, code: &str) -> Result<Option<Link>, NodeError> {
+        let hash = checksum::sha256(&[code.as_bytes()]);
+        if !self.0.doorman.links.lock().0.contains_key(&hash) {
+            return Ok(None);
+        }
+        // Another node may have removed the user or the maker a moment ago.
+        self.0.consensus.catch_up().await?;
+        let link = self.0.doorman.links.lock().0.remove(&hash);
+        Ok(link.filter(|link| link.is_valid(&self.state())))
     }
 }

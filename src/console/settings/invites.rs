@@ -1,0 +1,32 @@
+//! `/settings/invites`: lists and removes the invites that can still add a machine.
+
+use askama::Template;
+use axum::extract::State;
+use axum::http::Uri;
+
+use crate::console::page;
+use crate::console::page::{Answer, Page, Section, Visit};
+use crate::http::path;
+use crate::node::Node;
+use crate::node::cluster::invites::InviteView;
+
+#[derive(Template)]
+#[template(path = "settings/invites.html")]
+struct InviteList {
+    page: Page,
+    invites: Vec<InviteView>,
+    done: &'static str,
+}
+
+/// `GET /settings/invites`.
+pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let done = page::done(&uri, &[("removed", "The invite is removed. No machine can join with it.")])?;
+    let invites = node.invites().list().await?;
+    page::render(&InviteList { page: Page::new(&node, &visit, Section::Access, "Invites"), invites, done })
+}
+
+/// `POST /settings/invites/{id}/remove`.
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    node.invites().remove(&visit.caller, &path::segment(uri.path(), 2)?).await?;
+    Ok(page::see_other("/settings/invites?done=removed"))
+}

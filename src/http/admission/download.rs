@@ -1,0 +1,26 @@
+//! Cuts off a streamed response when its reader loses access.
+
+use axum::BoxError;
+use axum::body::{Body, HttpBody};
+use axum::http::header;
+use axum::response::Response;
+use futures_util::StreamExt;
+
+use crate::node::Node;
+use crate::proto::access::credential::Credential;
+
+/// Checks the credential before each piece. The body then fails instead of ending, so no client takes it for complete.
+/// Event streams check for themselves, because they tell the client why they end.
+#[must_use]
+pub fn guard(node: &Node, credential: Option<Credential>, response: Response) -> Response {
+    let is_download = response.body().size_hint().exact().is_none()
+        && response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "text/event-stream");
+    let Some(credential) = credential.filter(|_| is_download) else { return response };
+    let node = node.clone();
+    response.map(|body| {
+        Body::from_stream(body.into_data_stream().map(move |piece| -> Result<_, BoxError> {
+            node.check_credential(&credential)?;
+            piece.map_err(axum::Error::into_inner)
+        }))
+    })
+}

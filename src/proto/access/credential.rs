@@ -1,0 +1,41 @@
+//! A credential identifies the token or session of a request, so that a long request can be checked again.
+
+use std::sync::Arc;
+
+use crate::proto::access::scope::Scope;
+use crate::proto::control::{SessionKey, State};
+
+/// What a caller authenticated with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Credential {
+    /// A token by its number. Unlike a name, a number is never reused.
+    Token(u64),
+    /// A session, and the scopes that its user had when the request began.
+    Session(SessionKey, Arc<[Scope]>),
+}
+
+impl Credential {
+    /// The scopes that it has now; `None` if it was removed or has expired.
+    #[must_use]
+    pub fn scopes<'s>(&self, state: &'s State, now_ms: u64) -> Option<&'s [Scope]> {
+        match self {
+            Self::Token(id) => {
+                let token = state.tokens.get(id)?;
+                token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token.rights.scopes.as_slice())
+            }
+            Self::Session(key, _) => {
+                let session = state.sessions.get(key).filter(|session| now_ms < session.expires_ms)?;
+                Some(&state.users.get(&session.user)?.scopes)
+            }
+        }
+    }
+
+    /// Whether it still allows everything that it allowed when the request began.
+    #[must_use]
+    pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
+        self.scopes(state, now_ms).is_some_and(|now| match self {
+            Self::Token(_) => true,
+            Self::Session(_, before) => now.contains(&Scope::Admin) || before.iter().all(|scope| now.contains(scope)),
+        })
+    }
+}

@@ -1,0 +1,128 @@
+//! Invites and sign-in links work only while their maker is an admin with the same token or password.
+//!
+//! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
+//! maker, and its text ends with `(ref INVITE-STAMP)`. That text is therefore a stored format.
+
+use crate::base::{checksum, codec};
+use crate::proto::access::audit::Via;
+use crate::proto::access::scope::Need;
+use crate::proto::control::members::{Change, Invite};
+use crate::proto::control::{Command, State};
+
+/// The admin who made an invite or a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Maker {
+    pub name: String,
+    pub via: Via,
+    /// Tells this token or password from a later one under the same name. Older releases did not record it.
+    stamp: Option<String>,
+}
+
+impl Maker {
+    /// The admin who has this name now, if there is one.
+    #[must_use]
+    pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
+        let (stamp, _) = admin(state, via, name, now_ms)?;
+        Some(Self { name: name.to_owned(), via, stamp: Some(stamp) })
+    }
+
+    /// The maker of an invite; `None` if the audit no longer has its entry.
+    #[must_use]
+    pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
+        let (words, reference) = (describe(invite), reference(invite));
+        let entries = || state.access_audit.entries().rev();
+        let stamped = entries().find_map(|entry| {
+            let stamp = entry.what.strip_prefix(&words)?.strip_prefix(&reference)?.strip_suffix(')')?;
+            Some((entry, Some(stamp.to_owned())))
+        });
+        let (entry, stamp) = stamped.or_else(|| Some((entries().find(|entry| entry.what == words)?, None)))?;
+        Some(Self { name: entry.by.name.clone(), via: entry.by.via, stamp })
+    }
+
+    /// The audit text for a new invite, which [`Maker::of_invite`] reads.
+    #[must_use]
+    pub fn audit_text(&self, invite: &Invite) -> String {
+        format!("{}{}{})", describe(invite), reference(invite), self.stamp.as_deref().unwrap_or_default())
+    }
+
+    /// Whether what this admin made at `made_ms` is still valid.
+    #[must_use]
+    pub fn still_backs(&self, state: &State, made_ms: u64, now_ms: u64) -> bool {
+        admin(state, self.via, &self.name, now_ms)
+            .is_some_and(|(stamp, since_ms)| self.stamp.as_ref().map_or(since_ms <= made_ms, |known| *known == stamp))
+    }
+}
+
+/// Whether an unused invite has lost its maker. An invite whose maker is unknown counts as revoked.
+#[must_use]
+pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
+    invite.used_by.is_none()
+        && !Maker::of_invite(state, invite).is_some_and(|maker| maker.still_backs(state, invite.made_ms, now_ms))
+}
+
+/// The stamp and the creation time of an admin.
+fn admin(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(String, u64)> {
+    match via {
+        Via::Local => Some(("0".to_owned(), 0)),
+        Via::Anonymous => None,
+        Via::Token => {
+            let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
+            let valid = token.expires_ms.is_none_or(|expires| now_ms < expires);
+            (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| (id.to_string(), token.made_ms))
+        }
+        Via::Session => {
+            let user = state.users.get(name).filter(|user| Need::Admin.met_by(&user.scopes))?;
+            // The hash contains a random salt, so a reader of the audit cannot test passwords against the stamp.
+            Some((digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes()]), user.made_ms))
+        }
+    }
+}
+
+fn describe(&Invite { hash, made_ms, expires_ms, replaces, .. }: &Invite) -> String {
+    Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces }).in_words()
+}
+
+/// Tells apart invites that expire in the same millisecond.
+fn reference(invite: &Invite) -> String {
+    format!(" (ref {}-", digest(&[&invite.hash]))
+}
+
+fn digest(parts: &[&[u8]]) -> String {
+    codec::hex(&checksum::sha256(parts)).chars().take(12).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_revoked;
+    use crate::proto::access::audit::{By, Outcome, Via};
+    use crate::proto::access::scope::Scope;
+    use crate::proto::control::members::Invite;
+    use crate::proto::control::{State, Token};
+
+    const INVITE: Invite = Invite { hash: [0; 32], made_ms: 10, expires_ms: 100, replaces: None, used_by: None };
+
+    fn state(audited: &str, id: u64, made_ms: u64) -> State {
+        let mut state = State::default();
+        let rights = vec![Scope::Admin].into();
+        state.tokens.insert(id, Token { name: "ci".to_owned(), hash: [1; 32], rights, made_ms, expires_ms: Some(50) });
+        let by = By { name: "ci".to_owned(), via: Via::Token, from: None, at_ms: 10 };
+        state.access_audit.push(by, audited.to_owned(), Outcome::Made);
+        state
+    }
+
+    #[test]
+    fn the_stored_text_binds_an_invite_to_the_number_of_its_token() {
+        let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z (ref 66687aadf862-7)";
+        assert!(!is_revoked(&state(text, 7, 15), &INVITE, 20), "clocks that differ do not matter");
+        assert!(is_revoked(&state(text, 8, 5), &INVITE, 20));
+        assert!(is_revoked(&state(text, 7, 5), &INVITE, 50), "the token has expired");
+        assert!(is_revoked(&state(text, 7, 5), &Invite { hash: [2; 32], ..INVITE }, 20), "its maker is unknown");
+    }
+
+    #[test]
+    fn an_invite_of_an_older_release_needs_a_maker_that_existed_before_it() {
+        let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
+        assert!(!is_revoked(&state(text, 7, 5), &INVITE, 20));
+        assert!(is_revoked(&state(text, 8, 15), &INVITE, 20));
+    }
+}

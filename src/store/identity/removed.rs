@@ -1,0 +1,26 @@
+//! The file `identity/removed` marks a node that is no longer in its cluster. It holds the reason as text.
+
+use std::path::Path;
+use std::{fs, io};
+
+use crate::store::data_dir;
+use crate::store::identity::AUTHORITY_KEY_FILE;
+
+const FILE: &str = "removed";
+
+/// Why the node is no longer a member; `None` if it is not marked.
+#[must_use]
+pub fn reason(dir: &Path) -> Option<String> {
+    fs::read_to_string(dir.join(FILE)).ok()
+}
+
+/// Deletes the authority's key and marks the node. The key goes first, because that also works on a full disk.
+///
+/// # Errors
+/// If the directory cannot be changed. The call can be repeated.
+pub fn mark(dir: &Path, reason: &str) -> io::Result<()> {
+    match fs::remove_file(dir.join(AUTHORITY_KEY_FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => data_dir::write_whole(&dir.join(FILE), reason.as_bytes()),
+    }
+}
