@@ -10,11 +10,12 @@ use crate::base::exit::Exit;
 use crate::cli::client::{Client, escape, full};
 use crate::cli::output;
 use crate::cli::output::{Done, Failure};
+use crate::proto::diagnostics::logline::text::one_line;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]
 pub enum KvCommand {
-    /// Print a value as it is stored
+    /// Print a value as it is stored; on a terminal, control characters are escaped
     Get {
         /// The bucket
         bucket: String,
@@ -46,7 +47,7 @@ pub enum KvCommand {
         /// The key
         key: String,
     },
-    /// List keys in byte order
+    /// List keys in byte order; control characters are escaped, and --json gives the exact keys
     Ls {
         /// The bucket
         bucket: String,
@@ -128,7 +129,7 @@ async fn ls(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done 
         let page = client.ask(Method::GET, &path).await?;
         for key in page.get("keys").and_then(Value::as_array).into_iter().flatten() {
             match key.get("key").and_then(Value::as_str) {
-                Some(text) if !as_json => output::line(text),
+                Some(text) if !as_json => output::line(one_line(text)),
                 Some(_) | None => output::line(key),
             }
         }
