@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::fs::OpenOptions;
 use std::io::{Cursor, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{io, thread};
@@ -14,8 +12,8 @@ use hyper::Method;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
-use crate::base::checksum;
 use crate::base::exit::Exit;
+use crate::base::{checksum, compressed, user_file};
 use crate::cli::client::{Client, escape, full};
 use crate::cli::cluster::{cell, rows};
 use crate::cli::output;
@@ -48,7 +46,7 @@ pub enum BundleCommand {
     History,
     /// Check a bundle that came from a site, unpack it and open its report
     Open {
-        /// The bundle, or all its parts
+        /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads standard input
         #[arg(value_name = "FILE", required = true)]
         bundle: Vec<PathBuf>,
         /// Your private key, as age-keygen made it, where the bundle is encrypted; needs the tool `age`
@@ -80,7 +78,7 @@ pub async fn mail(client: &Client, MailCommand::Test: &MailCommand) -> Done {
 /// `ringfort bundle create`.
 #[derive(Args, Debug)]
 pub struct CreateArguments {
-    /// The new file [default: by machine and time]
+    /// The new file; `-` writes to standard output [default: by machine and time]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -135,10 +133,11 @@ async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Optio
     if let Some(copy) = copy {
         download(client, &id, copy).await?;
     }
-    keep_names(&made, copy.unwrap_or(Path::new(&format!("ringfort-{id}.zip"))))?;
+    keep_names(&made, copy)?;
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client.ask(Method::POST, &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes()))).await?;
-    output::line(format_args!("bundle {id} is on its way"));
+    let say = if copy.is_some_and(user_file::is_stdout) { output::note } else { output::line };
+    say(format!("bundle {id} is on its way"));
     Ok(())
 }
 
@@ -163,9 +162,12 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
         PathBuf::from(format!("ringfort-{id}.{}", if cell(&made, "/encrypted") == "yes" { "zip.age" } else { "zip" }))
     });
     download(client, &id, &path).await?;
-    keep_names(&made, &path)?;
+    keep_names(&made, Some(&path))?;
+    if user_file::is_stdout(&path) {
+        return Ok(());
+    }
     if as_json {
-        output::json(&json!({ "file": path, "bundle": made }));
+        output::json(&json!({ "file": path.to_string_lossy(), "bundle": made }));
         return Ok(());
     }
     output::line(path.display());
@@ -180,9 +182,11 @@ async fn download(client: &Client, id: &str, to: &Path) -> Done {
 }
 
 /// Writes what the pseudonyms stand for, where there are any: without it nobody understands the vendor's answer.
-fn keep_names(made: &Value, beside: &Path) -> Done {
+fn keep_names(made: &Value, beside: Option<&Path>) -> Done {
     let Some(table) = made.get("names").filter(|table| **table != json!({})) else { return Ok(()) };
-    let (names, table) = (beside.with_extension("names.json"), table.to_string());
+    let stem = beside.filter(|path| !user_file::is_stream(path)).map(|path| path.with_extension(""));
+    let stem = stem.unwrap_or_else(|| format!("ringfort-{}", cell(made, "/id")).into());
+    let (names, table) = (user_file::with_suffix(&stem, ".names.json"), table.to_string());
     if !fs::read_to_string(&names).is_ok_and(|kept| kept == table) {
         write_new(&names, table.as_bytes())?;
     }
@@ -191,8 +195,7 @@ fn keep_names(made: &Value, beside: &Path) -> Done {
 }
 
 fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    file.and_then(|mut file| file.write_all(bytes)).map_err(|error| Failure::io(path.display(), &error))
+    user_file::write_new_secret(path, bytes).map_err(|error| Failure::io(path.display(), &error))
 }
 
 async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: bool) -> Done {
@@ -237,23 +240,15 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     let Some(path) = paths.first() else { return Ok(()) };
     let bad =
         |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}; nothing was unpacked", path.display()));
-    let mut bytes = Vec::new();
-    for path in &paths {
-        bytes.extend(fs::read(path).map_err(|error| Failure::io(path.display(), &error))?);
-    }
-    if let Some(key) = key {
-        bytes = decrypted(&bytes, key).map_err(bad)?;
-    }
-    if bytes.starts_with(b"age-encryption.org") {
-        return Err(bad("it is encrypted; give --key FILE".to_owned()));
-    }
-    let mut zip =
-        ZipArchive::new(Cursor::new(bytes)).map_err(|error| bad(format!("this is no whole bundle ({error})")))?;
+    // Some browsers unpack a download.
+    let mut zip = if path.is_dir() { None } else { Some(archive(&paths, key, bad)?) };
     let mut read = |name: &str| {
         let mut bytes = Vec::new();
-        let mut entry = zip.by_name(name).map_err(|error| bad(format!("{name}: {error}")))?;
-        entry.read_to_end(&mut bytes).map_err(|error| bad(format!("{name}: {error}")))?;
-        Ok::<_, Failure>(bytes)
+        let read = match &mut zip {
+            Some(zip) => zip.by_name(name).map_err(io::Error::from).and_then(|mut entry| entry.read_to_end(&mut bytes)),
+            None => fs::File::open(path.join(name)).and_then(|mut file| file.read_to_end(&mut bytes)),
+        };
+        read.map(|_| bytes).map_err(|error| bad(format!("{name}: {error}")))
     };
     let listing = read("manifest.json")?;
     let manifest: Value = serde_json::from_slice(&listing).map_err(|error| bad(error.to_string()))?;
@@ -263,22 +258,64 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         if wanted.is_empty() {
             continue;
         }
+        let changed = || bad(format!("{name} is not what was packed"));
+        if name.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            return Err(changed());
+        }
         let bytes = read(&name)?;
         let sum: String = checksum::sha256(&[&bytes]).iter().map(|byte| format!("{byte:02x}")).collect();
-        let stays_inside = name.split('/').all(|part| !part.is_empty() && part != ".." && part != ".");
-        if sum != wanted || !stays_inside {
-            return Err(bad(format!("{name} is not what was packed")));
+        if sum != wanted {
+            return Err(changed());
         }
         files.push((name, bytes));
     }
-    let to = output.map_or_else(|| path.with_extension(""), Path::to_owned);
-    for (name, bytes) in files {
+    let to = output.map_or_else(|| directory_for(path), Path::to_owned);
+    for (name, bytes) in files.into_iter().filter(|_| zip.is_some() || to != *path) {
         let file = to.join(name);
         let made = file.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&file, bytes));
         made.map_err(|error| Failure::io(file.display(), &error))?;
     }
     show(&to.join("report.html"));
     Ok(())
+}
+
+/// Joins the parts of a bundle, and removes gzip and encryption.
+fn archive(
+    parts: &[PathBuf],
+    key: Option<&Path>,
+    bad: impl Fn(String) -> Failure,
+) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
+    let mut bytes = Vec::new();
+    for path in parts {
+        let part = user_file::read(path).map_err(|error| Failure::io(path.display(), &error))?;
+        let mut plain = Vec::new();
+        match compressed::gunzipped(part.as_slice()).and_then(|mut content| content.read_to_end(&mut plain)) {
+            Ok(_) => bytes.extend(plain),
+            Err(error) if bytes.is_empty() => return Err(bad(error.to_string())),
+            // A later part may begin like gzip by chance.
+            Err(_) => bytes.extend(&part),
+        }
+    }
+    if let Some(advice) = compressed::advice(&bytes).filter(|_| !bytes.starts_with(b"PK")) {
+        return Err(bad(advice));
+    }
+    if let Some(key) = key {
+        bytes = decrypted(&bytes, key).map_err(&bad)?;
+    }
+    if bytes.starts_with(b"age-encryption.org") {
+        return Err(bad("it is encrypted; give --key FILE".to_owned()));
+    }
+    ZipArchive::new(Cursor::new(bytes)).map_err(|error| bad(format!("this is no whole bundle ({error})")))
+}
+
+/// Where a bundle is unpacked by default.
+fn directory_for(bundle: &Path) -> PathBuf {
+    match bundle.with_extension("") {
+        _ if user_file::is_stream(bundle) => PathBuf::from("ringfort-bundle"),
+        _ if bundle.is_dir() => bundle.to_owned(),
+        stem if stem.is_file() => user_file::with_suffix(&stem, ".unpacked"),
+        stem => stem,
+    }
 }
 
 /// Prints where the report is, and opens it for a person at a desktop.
@@ -296,7 +333,10 @@ fn in_order(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
     let numbered: Option<Vec<_>> = paths.iter().map(|path| Some((part_of(path)?, path))).collect();
     let Some(numbered @ [((bundle, count, _), _), ..]) = numbered.as_deref() else {
         let mut paths = paths.to_vec();
-        paths.sort_unstable();
+        // The shell numbers process substitutions downwards.
+        if !paths.iter().any(|path| user_file::is_stream(path)) {
+            paths.sort_unstable();
+        }
         return Ok(paths);
     };
     if let Some((_, other)) = numbered.iter().find(|((name, of, _), _)| (name, of) != (bundle, count)) {
