@@ -4,11 +4,13 @@
 pub mod agree;
 pub mod alarm;
 pub mod crash;
+pub mod dates;
 pub mod diagnosis;
 pub mod event;
 pub mod figures;
 pub mod flood;
 pub mod logline;
+pub mod old_quotes;
 pub mod rescue;
 pub mod restarts;
 pub mod shared;

@@ -165,7 +165,8 @@ impl Crashes {
             let id = name.to_str().and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
             names.extend(id.and_then(CrashId::parse));
         }
-        names.sort_unstable();
+        let now_ms = time::wall_ms();
+        names.sort_by_cached_key(|id| id.rank(now_ms));
         Ok(names)
     }
 }

@@ -11,6 +11,8 @@ use crate::cluster_faces::{cluster, owned_by};
 use crate::console::Browser;
 use crate::support::{Node, call, command, ended, eventually};
 
+pub mod wrong_clock;
+
 /// The entries that a node tells of all.
 pub async fn entries(client: &ringfort::cli::client::Client, query: &str) -> Option<Vec<Value>> {
     let reply = call(client, "GET", &format!("/v1/timeline?{query}"), &[], "").await;

@@ -1,6 +1,6 @@
 //! The black box keeps a node's logbooks on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
 //! to the next two nodes of the committed layout, preferring other zones. They store them under
-//! `blackbox/peers/NODE/BOOK`. Sending resumes at the stamp of the receiver's last line. New lines go out at once, and
+//! `blackbox/peers/NODE/BOOK`. Sending resumes behind the receiver's last line. New lines go out at once, and
 //! an idle machine still sends its figures.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,8 @@ use crate::base::codec::Blob;
 use crate::base::id::NodeId;
 use crate::base::limits::{
     BOOK_SEGMENT_BYTES, BOX_AGAIN, BOX_BYTES_MAX, BOX_EVERY, BOX_INDEX_BYTES_MAX, BOX_LINES_MAX, BOX_LOG_BYTES_MAX,
-    BOX_OTHER_BYTES_MAX, BOX_PAGE_BYTES_MAX, BOX_TAIL_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, WATCHERS,
+    BOX_OTHER_BYTES_MAX, BOX_PAGE_BYTES_MAX, BOX_TAIL_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX,
+    WATCHERS,
 };
 use crate::base::time;
 use crate::node::diagnostics::drill::spare;
@@ -33,6 +34,7 @@ use crate::proto::control::State;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::logline;
+use crate::proto::diagnostics::logline::stamp::Stamp;
 use crate::store::logbook::read::{Everything, ReadFrom, Reader, Want};
 use crate::store::logbook::{Bounds, Writer};
 
@@ -65,18 +67,14 @@ struct Open {
 /// How far one who keeps a book has come.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// The stamp of its last line; none before it was asked.
-    known: Option<u64>,
-    /// Where to read on here.
-    position: u64,
+    /// Where to read on here; none before it was asked.
+    position: Option<u64>,
     not_before: Option<Instant>,
 }
 
 /// What is sent at a time.
 struct Tail {
     lines: Vec<Blob>,
-    /// The stamp of the last one.
-    last: u64,
     next: u64,
     ended: bool,
 }
@@ -127,7 +125,7 @@ impl Node {
         progress.not_before = sent.is_none().then(|| time::mono() + BOX_AGAIN);
         if sent.is_none() {
             // It may be another one by then, or have lost what it had.
-            progress.known = None;
+            progress.position = None;
         }
         sent.unwrap_or(false)
     }
@@ -138,19 +136,22 @@ impl Node {
         if reader.bytes().ok()? == 0 {
             return Some(true);
         }
-        if progress.known.is_none() {
+        let (position, mut known) = (progress.position, None);
+        if position.is_none() {
             let Ok(DiagnosisResponse::BookEnd(end)) =
                 self.ask_one(to, &DiagnosisRequest::BookEnd { book: book.to_owned() }).await
             else {
                 return None;
             };
-            (progress.known, progress.position) = (Some(end.unwrap_or_default()), 0);
+            known = end;
         }
-        let (known, position) = (progress.known.unwrap_or_default(), progress.position);
         let read = worker::block(READING, move || {
-            tail(&reader, position, known).map_err(|source| NodeError::Io { doing: READING, source })
+            let position = position.map_or_else(|| position_behind(&reader, known), Ok);
+            position
+                .and_then(|position| tail(&reader, position))
+                .map_err(|source| NodeError::Io { doing: READING, source })
         });
-        let Tail { lines, last, next, ended } = read.await.ok()?;
+        let Tail { lines, next, ended } = read.await.ok()?;
         if !lines.is_empty() {
             let Ok(DiagnosisResponse::BookEnd(_)) =
                 self.ask_one(to, &DiagnosisRequest::KeepLines { book: book.to_owned(), lines }).await
@@ -158,7 +159,7 @@ impl Node {
                 return None;
             };
         }
-        (progress.known, progress.position) = (Some(known.max(last)), next);
+        progress.position = Some(next);
         Some(ended)
     }
 
@@ -187,9 +188,13 @@ impl Node {
             return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
         }
         let append = move |open: &mut Open| {
-            for line in lines {
+            // A page that comes twice has the last line of the box in it.
+            let is_last = |line: &Blob| logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last);
+            let known = lines.iter().position(is_last).map_or(0, |at| at + 1);
+            for line in lines.into_iter().skip(known) {
                 // Its own lines only, and none that is here already.
-                let mark = logs::read_mark(&line.0).filter(|mark| open.last.is_none_or(|last| mark.stamp > last));
+                let mark =
+                    logs::read_mark(&line.0).filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
                 let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
                 let Some(mark) = mark.filter(|_| is_own) else { continue };
                 if open.writer.append(&mark, &line.0).is_err() {
@@ -235,14 +240,30 @@ impl Node {
 /// See [`tail`].
 const READING: &str = "reading the own books";
 
-fn tail(reader: &Reader, position: u64, known: u64) -> io::Result<Tail> {
+/// Whether a line with this stamp is new to a box that ends with `last`. A much lower one is: the sender's clock was set back.
+fn follows(stamp: u64, last: u64) -> bool {
+    stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
+}
+
+/// Where to go on for a box that ends with this stamp. Only positions give the order of a book: a wrong clock upsets the stamps.
+fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
+    let Some(known) = known else { return Ok(0) };
+    // That very line, or the one before it if a power cut took it.
+    for since in [known, 0] {
+        let want = Want { since, until: known, lines_max: 1, ..Want::default() };
+        if let Some(line) = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything)?.lines.first() {
+            return Ok(line.position + line.bytes.len() as u64 + 1);
+        }
+    }
+    Ok(0)
+}
+
+fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
     let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
-    let since = known.saturating_add(1);
-    let want = Want { since, bytes_max: BOX_PAGE_BYTES_MAX, lines_max: BOX_LINES_MAX, ..Want::default() };
+    let want = Want { bytes_max: BOX_PAGE_BYTES_MAX, lines_max: BOX_LINES_MAX, ..Want::default() };
     let page = reader.page(ReadFrom::From(from), &want, &Everything)?;
-    let last = page.lines.iter().map(|line| line.mark.stamp).max().unwrap_or_default();
     let lines = page.lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
-    Ok(Tail { lines, last, next: page.next, ended: page.ended })
+    Ok(Tail { lines, next: page.next, ended: page.ended })
 }
 
 fn open(dir: &Path, book: &str) -> io::Result<Open> {
@@ -299,7 +320,7 @@ fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
-    use super::{make_room, next_of, open, tail};
+    use super::{make_room, next_of, open, position_behind, tail};
     use crate::base::id::NodeId;
     use crate::base::limits::{BOX_BYTES_MAX, BOX_INDEX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
     use crate::node::diagnostics::logs;
@@ -340,19 +361,19 @@ mod tests {
         }
         book.writer.flush().unwrap();
         let reader = book.writer.reader();
-        let (mut position, mut known, mut got, mut begun) = (0, 0, 0, None);
-        loop {
-            let tail = tail(&reader, position, known).unwrap();
+        let (mut position, mut got, mut begun) = (0, 0, None);
+        let known = loop {
+            let tail = tail(&reader, position).unwrap();
             begun = begun.or_else(|| logs::read_mark(&tail.lines[0].0).map(|mark| mark.stamp));
             got += tail.lines.len();
-            (position, known) = (tail.next, tail.last);
+            position = tail.next;
             if tail.ended {
-                break;
+                break logs::read_mark(&tail.lines.last().unwrap().0).unwrap().stamp;
             }
-        }
+        };
         assert!(begun.unwrap() > 1, "not all weeks");
         assert_eq!((known, got as u64), (20_000, 20_001 - begun.unwrap()));
-        let again = tail(&reader, 0, 19_998).unwrap();
+        let again = tail(&reader, position_behind(&reader, Some(19_998)).unwrap()).unwrap();
         assert_eq!((again.lines.len(), again.ended), (2, true));
     }
 

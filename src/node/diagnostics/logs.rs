@@ -25,9 +25,9 @@ use crate::base::limits::{
 use crate::base::{flight, time};
 use crate::node::diagnostics::logs::stderr::StderrWriter;
 use crate::proto::diagnostics::flood::{Flood, Verdict};
-use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::stamp::Stamp;
 use crate::proto::diagnostics::logline::{Level, Record, text};
+use crate::proto::diagnostics::{dates, logline};
 use crate::store::logbook::read::Reader;
 use crate::store::logbook::{Bounds, Mark, Writer};
 
@@ -174,6 +174,13 @@ pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
+/// The last stamp for a search that names no end: it leaves out what a clock wrote while it was ahead, unless the search begins
+/// there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it ended.
+pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
+    let latest_ms = dates::latest_ms(time::wall_ms().max(box_end.map_or(0, Stamp::ms)));
+    latest_ms.filter(|latest_ms| since_ms <= *latest_ms).map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
+}
+
 impl Logs {
     /// A log that nothing is said to yet, and that writes nothing.
     #[must_use]
@@ -243,9 +250,11 @@ impl Logs {
     /// Ends changes whose time is over.
     fn end_raised(&self) {
         let now_ms = time::wall_ms();
+        // An end beyond this was set by a clock that was ahead.
+        let to_come = now_ms + 1..=now_ms + time::millis(LOG_LEVEL_FOR_MAX) + dates::AHEAD_MS_MAX;
         let mut filtering = self.0.filter.lock();
         let (ended, lasting) =
-            std::mem::take(&mut filtering.raised).into_iter().partition(|raised| raised.until_ms <= now_ms);
+            std::mem::take(&mut filtering.raised).into_iter().partition(|raised| !to_come.contains(&raised.until_ms));
         filtering.raised = lasting;
         let ended: Vec<Raised> = ended;
         if !ended.is_empty() {
@@ -261,9 +270,9 @@ impl Logs {
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         let wall_ms = time::wall_ms();
-        let next = |last| Some(Stamp(last).next(wall_ms).0);
-        let before = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
-        Stamp(before.unwrap_or_else(|last| last)).next(wall_ms)
+        let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
+        let before = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last).0));
+        next(before.unwrap_or_else(|last| last))
     }
 
     /// Another node has said something with this stamp: what is said here from now on is later.

@@ -13,9 +13,7 @@ use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Attachment, Body, Mailbox, MultiPart, SinglePart};
 use parking_lot::Mutex;
 
-use crate::base::limits::{
-    MAIL_HANDOVER, MAIL_KEPT, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX,
-};
+use crate::base::limits::{MAIL_HANDOVER, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX};
 use crate::base::{rng, time};
 use crate::node::access::Caller;
 use crate::node::diagnostics::bundle::Bundle;
@@ -28,6 +26,7 @@ use crate::proto::diagnostics::crash::Short;
 use crate::store::data_dir;
 
 mod ledger;
+mod queue;
 mod relay;
 
 const TICK: Duration = Duration::from_secs(10);
@@ -212,7 +211,8 @@ impl Node {
                 self.keep_ledger(ledger.clone()).await;
             }
             let last_week = std::mem::replace(&mut week, week_of(time::wall_ms()));
-            if last_week < week
+            // A longer step is a jump of the clock, not a Monday.
+            if last_week + 1 == week
                 && options.is_weekly
                 && let Err(error) = self.mail_week(&options).await
             {
@@ -259,19 +259,17 @@ impl Node {
 
     /// One mail for each cause of this machine's own crashes. A machine that does not come back to write it is an alarm.
     async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
-        let since_ms = time::wall_ms().saturating_sub(time::millis(MAIL_KEPT));
         let mut crashes = self.crashes_here().await?.reports;
-        crashes.retain(|crash| crash.node == self.who().node && time::parse_rfc3339(&crash.at) >= Some(since_ms));
-        ledger.crashes.retain(|mailed| crashes.iter().any(|crash| crash.fingerprint == *mailed));
-        for Short { id, name, at, reason, fingerprint, .. } in crashes {
+        crashes.retain(|crash| crash.node == self.who().node);
+        for Short { id, name, at, reason, fingerprint, .. } in ledger.new_crashes(crashes, time::wall_ms()) {
             let subject = format!("Ringfort: {name} has a new crash report");
             let text = format!(
                 "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
                 id.as_str()
             );
-            if !ledger.crashes.contains(&fingerprint) && self.mail_within_limit(options, ledger, &subject, text).await?
-            {
+            if ledger.crashes.contains(&fingerprint) || self.mail_within_limit(options, ledger, &subject, text).await? {
                 ledger.crashes.insert(fingerprint);
+                ledger.reports.insert(id);
             }
         }
         Ok(())
@@ -329,7 +327,9 @@ impl Node {
     /// Sends what waits. `waits` says until when each that was not taken is left alone.
     async fn send_queue(&self, options: &MailOptions, waits: &mut BTreeMap<PathBuf, Wait>) {
         let directory = self.0.data_dir.join(DIRECTORY);
-        let found = worker::block("looking for mail", move || Ok::<_, NodeError>(waiting(&directory))).await;
+        let trusted = self.time_to_remove();
+        let looking = move || Ok::<_, NodeError>(queue::waiting(&directory, trusted, time::wall_ms()));
+        let found = worker::block("looking for mail", looking).await;
         let found = found.unwrap_or_default();
         waits.retain(|path, _| found.contains(path));
         self.show_refusal(waits);
@@ -371,23 +371,6 @@ fn send_file(relay: &mut Relay, path: &Path) -> Result<(), String> {
 fn week_of(wall_ms: u64) -> u64 {
     const FIRST_MONDAY_MS: u64 = (4 * 24 + 8) * 3_600_000;
     wall_ms.saturating_sub(FIRST_MONDAY_MS) / (7 * 24 * 3_600_000)
-}
-
-/// The oldest first; what waited too long goes.
-fn waiting(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
-    let mut paths: Vec<PathBuf> =
-        entries.filter(|path| path.extension().is_some_and(|ending| ending == "mail")).collect();
-    paths.sort_unstable();
-    let age = |path: &PathBuf| fs::metadata(path).ok()?.modified().ok()?.elapsed().ok();
-    paths.retain(|path| {
-        let is_old = age(path).is_some_and(|age| age > MAIL_KEPT);
-        if is_old {
-            let _gone = fs::remove_file(path);
-        }
-        !is_old
-    });
-    paths
 }
 
 fn findings(alarms: &[Alarm]) -> String {

@@ -17,6 +17,7 @@ use crate::base::limits::{
 use crate::base::{tasks, time};
 use crate::node::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, bucket_floor_us};
 use crate::node::{Node, worker};
+use crate::proto::diagnostics::dates;
 
 /// A forecast that lies further ahead is none.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -206,7 +207,7 @@ impl Series {
 
     /// With the first minute of an hour the one before it is whole.
     fn add_minute(&mut self, minute: Sample) {
-        if self.coarse.back().is_some_and(|last| hour(last) < hour(&minute))
+        if self.coarse.back().is_some_and(|last| hour(last) != hour(&minute))
             && let Some(whole) = self.last_hour()
         {
             push(&mut self.hourly, SAMPLES_HOURLY, whole);
@@ -217,7 +218,9 @@ impl Series {
     /// The minutes of the newest hour, as one.
     fn last_hour(&self) -> Option<Sample> {
         let last = hour(self.coarse.back()?);
-        Sample::together(self.coarse.iter().filter(|sample| hour(sample) == last))
+        // Minutes of this hour from before a jump of the clock are in `hourly` already.
+        let begin = self.coarse.iter().rposition(|sample| hour(sample) != last).map_or(0, |at| at + 1);
+        Sample::together(self.coarse.iter().skip(begin))
     }
 
     /// What a range shows, oldest first.
@@ -225,13 +228,16 @@ impl Series {
         let newest = |ring: &VecDeque<Sample>, count: usize| {
             ring.iter().skip(ring.len().saturating_sub(count)).copied().collect::<Vec<_>>()
         };
-        match range {
+        let mut samples = match range {
             Range::Fine => newest(&self.fine, SAMPLES_FINE),
             Range::Hour => newest(&self.coarse, 60),
             Range::Day => newest(&self.coarse, SAMPLES_COARSE),
             Range::Week => [newest(&self.hourly, 7 * 24), Vec::from_iter(self.last_hour())].concat(),
             Range::Month => [newest(&self.hourly, SAMPLES_HOURLY), Vec::from_iter(self.last_hour())].concat(),
-        }
+        };
+        let now_ms = self.lately.back().map_or(u64::MAX, |now| now.at_ms);
+        samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));
+        samples
     }
 
     /// What the last minute was like; the beginning of the node where that is less long ago.

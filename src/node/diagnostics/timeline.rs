@@ -26,8 +26,8 @@ use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
 use crate::proto::diagnostics::logline::Record;
 use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::timeline;
 use crate::proto::diagnostics::timeline::{Entry, Linked};
+use crate::proto::diagnostics::{dates, timeline};
 use crate::store::logbook::read::{Everything, ReadFrom, Want};
 use crate::store::logbook::{Bounds, Writer};
 
@@ -202,7 +202,8 @@ impl Node {
             let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
             if numbered.event.kind.is_kept() {
                 let clock = self.stamp().max(numbered.stamp.0);
-                numbered.stamp = Stamp(timeline::stamp_after(timeline.last_stamp.load(Ordering::Relaxed), clock));
+                let last = Stamp(timeline.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
+                numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
                 timeline.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
                 numbered.lost_before = timeline.lost.swap(0, Ordering::Relaxed);
                 if timeline.send.try_send(record_of(node, start, &numbered)).is_err() {
@@ -247,7 +248,8 @@ impl Node {
         let reports = self.crashes_here().await.map(|listing| listing.reports).unwrap_or_default();
         let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
         let mut its = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
-        its.find(|report| at_ms(&report.at) >= since_ms).map(|report| report.reason)
+        let since = since_ms..=dates::latest_ms(time::wall_ms().max(since_ms)).unwrap_or(u64::MAX);
+        its.find(|report| since.contains(&at_ms(&report.at))).map(|report| report.reason)
     }
 
     fn book_of_changes(&self) -> PathBuf {
@@ -262,10 +264,15 @@ impl Node {
         until_ms: u64,
     ) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.book_of_changes(), |node| self.box_of(node, TIMELINE_DIR));
+        let is_open = until_ms >= Filter::default().until_ms;
+        let until =
+            move |box_end| if is_open { logs::open_end(since_ms, box_end) } else { Stamp::end_of_ms(until_ms).0 };
         let read = worker::block("reading the timeline", move || {
-            let (since, until) = (Stamp::of_ms(since_ms).0, Stamp::end_of_ms(until_ms).0);
+            let reader = logs::reader(dir);
+            let box_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
+            let (since, until) = (Stamp::of_ms(since_ms).0, until(box_end));
             let want = Want { since, until, lines_max: TIMELINE_PAGE_MAX, ..Want::default() };
-            let page = logs::reader(dir).page(ReadFrom::Before(u64::MAX), &want, &Everything);
+            let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
             page.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
         });
         let read = read.await.inspect_err(|error| tracing::warn!(%error, "what changed cannot be read"));
@@ -274,7 +281,7 @@ impl Node {
             (Err(_), None) => Vec::new(),
             (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
         };
-        let recent = if of.is_none() { self.recent_changes(since_ms, until_ms) } else { Vec::new() };
+        let recent = if of.is_none() { self.recent_changes(since_ms, Stamp(until(None)).ms()) } else { Vec::new() };
         let all = with_recent(lines, recent);
         let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
         DiagnosisResponse::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())

@@ -20,9 +20,11 @@ use crate::node::diagnostics::supervisor::WORKER_OF;
 use crate::node::error::NodeError;
 use crate::node::update::{about, io_error};
 use crate::node::{Node, worker};
+use crate::proto::cluster::clock::Time;
 use crate::proto::control::Command;
 use crate::proto::control::members::MemberState;
 use crate::proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
+use crate::proto::diagnostics::dates;
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::store::slots;
 use crate::store::slots::{Slots, Trial};
@@ -42,6 +44,15 @@ const REASON_BYTES_MAX: usize = 500;
 
 fn installed() -> String {
     std::env::var(INSTALLED).unwrap_or_else(|_none| release::own().to_owned())
+}
+
+/// How old an update is at least. Closing the way back is final, so a jump of the clock does not count. If a wrong clock dated the
+/// update, the uptime stands in: the update restarted this process.
+fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration {
+    if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
+        return uptime;
+    }
+    Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
 }
 
 impl Node {
@@ -146,7 +157,8 @@ impl Node {
 
     /// The way back closes by itself; the first machine sees to it.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_over = time::wall_ms().saturating_sub(rollout.begun_ms) > time::millis(ROLLBACK_OPEN);
+        let is_over =
+            age(rollout.begun_ms, self.time_to_remove(), time::wall_ms(), self.0.started.elapsed()) > ROLLBACK_OPEN;
         let state = self.state();
         let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         let is_first = there.next().is_some_and(|(node, _)| *node == self.who().node);
@@ -263,5 +275,24 @@ impl Node {
         let last = said.lines().last().unwrap_or_default();
         let last = last.get(..REASON_BYTES_MAX).unwrap_or(last);
         Err(failed(&if last.is_empty() { ended.status.to_string() } else { last.to_owned() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::age;
+    use crate::proto::cluster::clock::{Clock, Reading, Time};
+
+    #[test]
+    fn a_wrong_clock_neither_ages_an_update_nor_keeps_it_young() {
+        const DAY: u64 = 86_400_000;
+        let (now, ahead, behind, uptime) = (21_000 * DAY, 21_365 * DAY, 19_000 * DAY, Duration::from_secs(5));
+        let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: now });
+        clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: ahead });
+        assert_eq!(age(now - DAY, clock.time(), ahead, uptime), Duration::from_millis(DAY));
+        let ages = [now - 8 * DAY, ahead, behind].map(|begun_ms| age(begun_ms, Time::right(now), now, uptime));
+        assert_eq!(ages, [Duration::from_millis(8 * DAY), uptime, uptime]);
     }
 }

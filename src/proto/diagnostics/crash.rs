@@ -10,6 +10,7 @@ use crate::base::limits::{
     CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_EVENTS, CRASH_LINE_BYTES, CRASH_LOG_LINES, CRASH_ROWS,
 };
 use crate::base::{checksum, codec};
+use crate::proto::diagnostics::{dates, old_quotes};
 
 pub mod filter;
 #[cfg(test)]
@@ -90,6 +91,15 @@ impl CrashId {
         let node_fits = digits(node) && node.parse::<u64>().is_ok_and(|number| number.to_string() == node);
         let fits = time.len() == TIME_DIGITS && digits(time) && node_fits && draw.len() == DRAW_DIGITS && is_hex(draw);
         (fits && parts.next().is_none()).then(|| Self(text.to_owned()))
+    }
+
+    /// Sorts reports, the oldest first. One dated more than a day ahead comes from a wrong clock and counts as old: otherwise it
+    /// would stay the newest, and push real ones out. A peer in the wrong time zone is less than a day ahead.
+    #[must_use]
+    pub fn rank(&self, now_ms: u64) -> (bool, Self) {
+        const DAY_MS: u64 = 24 * 3_600_000;
+        let at_ms: u64 = self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0);
+        (!dates::is_future(at_ms.saturating_sub(DAY_MS), now_ms), self.clone())
     }
 
     /// Whose.
@@ -355,6 +365,7 @@ impl Report {
             }
         };
         self.log.iter_mut().for_each(hide_code);
+        old_quotes::remove_from_events(&mut self.events);
         rows("the log", &mut self.log, CRASH_LOG_LINES, true);
         rows("the events", &mut self.events, CRASH_EVENTS, true);
         rows("the members", &mut self.members, CRASH_ROWS, false);

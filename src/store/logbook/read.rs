@@ -109,6 +109,20 @@ pub struct Page {
 }
 
 impl Page {
+    /// Fills the page anew with the highest stamps among its own lines and these.
+    fn keep_highest(&mut self, mut lines: Vec<Line>, want: &Want) {
+        lines.append(&mut self.lines);
+        lines.sort_by_key(|line| line.mark.stamp);
+        self.bytes = 0;
+        while !self.is_full(&Want { deadline: None, ..*want })
+            && let Some(line) = lines.pop()
+        {
+            self.bytes += line.bytes.len();
+            self.reached = line.mark.stamp;
+            self.lines.push(line);
+        }
+    }
+
     fn is_full(&self, want: &Want) -> bool {
         let late = || want.deadline.is_some_and(|deadline| time::mono() >= deadline);
         self.lines.len() >= want.lines_max || (!self.lines.is_empty() && self.bytes >= want.bytes_max) || late()
@@ -153,6 +167,30 @@ impl Reader {
             }
         }
         page.ended = true;
+        Ok(page)
+    }
+
+    /// The lines with the highest stamps. After a clock went back, those are not the last ones in the book, and
+    /// a caller who goes on below [`Page::reached`] would skip them.
+    ///
+    /// # Errors
+    /// Of the operating system.
+    pub fn newest(&self, want: &Want, sieve: &dyn LineFilter) -> io::Result<Page> {
+        let mut page = self.page(ReadFrom::Before(u64::MAX), want, sieve)?;
+        let (mut before, mut ended) = (page.next, page.ended);
+        // A page that only ran out of time keeps the place that it reached.
+        while !ended && page.is_full(&Want { deadline: None, ..*want }) {
+            let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else { break };
+            page.reached = lowest;
+            // In a book that is in order, the index answers this.
+            let higher = Want { since: lowest.saturating_add(1), ..*want };
+            let more = self.page(ReadFrom::Before(before), &higher, sieve)?;
+            if more.lines.is_empty() {
+                break;
+            }
+            (before, ended) = (more.next, more.ended);
+            page.keep_highest(more.lines, want);
+        }
         Ok(page)
     }
 

@@ -109,7 +109,9 @@ impl Node {
             }
         }
         let damaged = self.crashes_here().await.map(|listing| listing.damaged).unwrap_or_default();
-        CrashesView { crashes: found.into_values().rev().take(SHOWN_MAX).collect(), unheard, damaged }
+        let (mut found, now_ms) = (Vec::from_iter(found.into_values()), time::wall_ms());
+        found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
+        CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
     }
 
     /// A whole report, from whoever keeps it.

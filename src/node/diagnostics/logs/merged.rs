@@ -19,11 +19,11 @@ use crate::proto::access::audit::Via;
 use crate::proto::control::Command;
 use crate::proto::control::members::MemberState;
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
-use crate::proto::diagnostics::logline;
 use crate::proto::diagnostics::logline::filter::{Filter, Search, SearchError};
 use crate::proto::diagnostics::logline::merge::{Direction, Part};
 use crate::proto::diagnostics::logline::stamp::Stamp;
 use crate::proto::diagnostics::logline::{Key, Level, Record, merge, text};
+use crate::proto::diagnostics::{dates, logline};
 use crate::store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
 /// What is asked of the log.
@@ -306,9 +306,14 @@ const LOOKING: &str = "looking through the log";
 pub(in crate::node) fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
     let filter = Filter::new(request.search.clone(), request.after, request.before);
     let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
+    let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
+    let end = match request.search.until_ms {
+        Some(_) => u64::MAX,
+        None => logs::open_end(request.search.since_ms.unwrap_or(0), request.of.and(last).map(|last| last.stamp)),
+    };
     let want = Want {
         since: filter.since(),
-        until: filter.until(),
+        until: filter.until().min(end),
         level_max: filter.level_max(),
         marks: filter.marks(),
         lines_max: usize::try_from(request.lines_max)
@@ -317,12 +322,10 @@ pub(in crate::node) fn find(reader: &Reader, request: &LinesRequest) -> std::io:
         bytes_max: BOOK_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
-    let place = match request.direction {
-        Direction::Forward => ReadFrom::From(0),
-        Direction::Backward => ReadFrom::Before(u64::MAX),
+    let Page { lines, ended, damaged, reached, .. } = match request.direction {
+        Direction::Forward => reader.page(ReadFrom::From(0), &want, &QueryFilter(&filter))?,
+        Direction::Backward => reader.newest(&want, &QueryFilter(&filter))?,
     };
-    let Page { lines, ended, damaged, reached, .. } = reader.page(place, &want, &QueryFilter(&filter))?;
-    let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
     let lines = lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
     let unseen = match request.direction {
         Direction::Forward => filter.since(),
@@ -362,6 +365,12 @@ impl Follower {
             *seen = last.unwrap_or(*seen).max(*seen);
             if let (Some(reached), None) = (found.reached, last) {
                 *seen = (*seen).max(Key { stamp: Stamp(reached), node: NodeId(u64::MAX), n: u64::MAX });
+            }
+            // The clock was ahead and is right again: new lines come before those that were seen.
+            let now_ms = time::wall_ms();
+            let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
+            if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {
+                *seen = Key::at(end.stamp);
             }
             // Each node's own place is kept: none waits for another.
             found.reached = None;

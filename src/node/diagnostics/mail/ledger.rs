@@ -6,7 +6,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::MAIL_ALARMS_PER_HOUR;
+use crate::base::limits::{MAIL_ALARMS_PER_HOUR, MAIL_KEPT};
+use crate::base::time;
+use crate::proto::diagnostics::crash::{CrashId, Short};
+use crate::proto::diagnostics::dates;
 use crate::store::data_dir;
 
 /// Beside the mails that wait.
@@ -22,6 +25,8 @@ pub(super) struct Ledger {
     count: u32,
     /// Fingerprints of recent crashes that were mailed.
     pub(super) crashes: BTreeSet<String>,
+    /// Reports that need no further mail, whatever the clock says later.
+    pub(super) reports: BTreeSet<CrashId>,
 }
 
 impl Ledger {
@@ -44,6 +49,19 @@ impl Ledger {
         MAIL_ALARMS_PER_HOUR.saturating_sub(self.count)
     }
 
+    /// Of all reports of this machine, those that may need a mail. Forgets the causes that have no recent report.
+    pub(super) fn new_crashes(&mut self, mut all: Vec<Short>, now_ms: u64) -> Vec<Short> {
+        let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
+        let at_ms = |crash: &Short| time::parse_rfc3339(&crash.at).unwrap_or_default();
+        let is_recent = |crash: &Short| recent.contains(&at_ms(crash));
+        self.reports.retain(|id| all.iter().any(|crash| crash.id == *id));
+        self.crashes.retain(|cause| all.iter().any(|crash| crash.fingerprint == *cause && is_recent(crash)));
+        // A report with a wrong date has no known age, so it gets its one mail.
+        let is_misdated = |crash: &Short| dates::is_future(at_ms(crash), now_ms) || dates::is_too_early(at_ms(crash));
+        all.retain(|crash| !self.reports.contains(&crash.id) && (is_recent(crash) || is_misdated(crash)));
+        all
+    }
+
     pub(super) fn count_one(&mut self) {
         self.count += 1;
     }
@@ -52,6 +70,9 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::{FILE, Ledger};
+    use crate::base::id::NodeId;
+    use crate::base::time;
+    use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
 
     #[test]
     fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {
@@ -62,5 +83,27 @@ mod tests {
         ledger.count_one();
         ledger.write(dir.path()).unwrap();
         assert_eq!([10_799_999, 10_800_000].map(|at_ms| Ledger::read(dir.path()).left(at_ms)), [0, 6]);
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_repeats_the_mail_of_a_crash_nor_silences_its_cause() {
+        const DAY: u64 = 86_400_000;
+        let (now, ahead, behind) = (21_000 * DAY, 21_365 * DAY, 19_000 * DAY);
+        let crash = |at_ms| {
+            let id = CrashId::new(at_ms, NodeId(1), 7);
+            Report::new(id, time::rfc3339(at_ms), at_ms, Kind::Exit, "exit status 1".to_owned()).finish().short()
+        };
+        for at_ms in [now, ahead, behind] {
+            let (mut ledger, all) = (Ledger::default(), vec![crash(now - 30 * DAY), crash(at_ms)]);
+            assert_eq!(ledger.new_crashes(all.clone(), now), [crash(at_ms)]);
+            ledger.crashes.insert(crash(at_ms).fingerprint);
+            ledger.reports.insert(crash(at_ms).id);
+            for clock_ms in [now + 4 * DAY, ahead, behind, now] {
+                assert!(
+                    ledger.new_crashes(all.clone(), clock_ms).is_empty() && ledger.crashes.is_empty(),
+                    "{ledger:?}"
+                );
+            }
+        }
     }
 }

@@ -73,6 +73,24 @@ fn minutes_become_hours_and_both_survive_a_restart() {
     assert_eq!((week.len(), week[1].span_ms, week[1].records), (6, 3_600_000, 36_000));
 }
 
+#[test]
+fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
+    const YEAR_MS: i64 = 365 * 86_400_000;
+    let telemetry = Telemetry::default();
+    for (wrong_ms, minutes) in [(YEAR_MS, 15), (YEAR_MS, 200), (-5 * YEAR_MS, 15), (-5 * YEAR_MS, 200)] {
+        let mut series = Series::default();
+        for minute in 0..=minutes {
+            let right = at(minute * 60, &telemetry);
+            let off_ms = if (6..=10).contains(&minute) { wrong_ms } else { 0 };
+            series.add(Counters { at_ms: right.at_ms.saturating_add_signed(off_ms), ..right });
+        }
+        for range in [Range::Day, Range::Week] {
+            let shown = series.samples(range).into_iter().filter(|sample| sample.at_ms > at(0, &telemetry).at_ms);
+            assert_eq!(shown.map(|sample| sample.span_ms).sum::<u64>(), (minutes - 5) * 60_000, "{wrong_ms} {range:?}");
+        }
+    }
+}
+
 /// What release 0.1.0 and later write.
 #[test]
 fn the_history_of_format_1_is_read_for_ever() {

@@ -7,6 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::base::limits::LOG_AHEAD_MS_MAX;
+use crate::proto::diagnostics::dates;
 
 /// A hybrid stamp. Written as 16 hexadecimal digits, so that text sorts as stamps do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -35,6 +36,13 @@ impl Stamp {
     #[must_use]
     pub fn next(self, wall_ms: u64) -> Self {
         Self(Self::of_ms(wall_ms).0.max(self.0.saturating_add(1)))
+    }
+
+    /// The last one, unless the clock was set far back since. Then stamps start again from the clock: waiting for it would give
+    /// all further lines the same wrong date.
+    #[must_use]
+    pub fn unless_ahead_of(self, wall_ms: u64) -> Self {
+        if self.ms() > wall_ms.saturating_add(dates::AHEAD_MS_MAX) { Self::default() } else { self }
     }
 
     /// The last one, after a stamp was heard. One that is too far ahead is of a clock gone wrong, and is left alone.

@@ -1,0 +1,63 @@
+//! Lists the mails that wait for the relay, and drops those that have waited too long.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::base::limits::MAIL_KEPT;
+use crate::base::time;
+use crate::proto::cluster::clock::Time;
+use crate::proto::diagnostics::dates;
+
+/// The oldest first. A jump of the clock makes no mail old. Blocks.
+pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
+    let mut paths: Vec<PathBuf> =
+        entries.filter(|path| path.extension().is_some_and(|ending| ending == "mail")).collect();
+    paths.sort_unstable();
+    paths.retain(|path| {
+        let Some(queued_ms) = queued_ms(path) else { return true };
+        if dates::is_future(queued_ms, now_ms) {
+            // Its wait starts now. Otherwise a mail that the relay never takes would be tried until that date.
+            let _tried_again = set_queued(path, now_ms);
+        }
+        let is_old = trusted.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);
+        if is_old {
+            let _gone = fs::remove_file(path);
+        }
+        !is_old
+    });
+    paths
+}
+
+fn queued_ms(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok().map(time::millis)
+}
+
+fn set_queued(path: &Path, at_ms: u64) -> std::io::Result<()> {
+    File::open(path)?.set_modified(UNIX_EPOCH + Duration::from_millis(at_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{set_queued, waiting};
+    use crate::proto::cluster::clock::{Clock, Reading, Time};
+
+    const DAY: u64 = 86_400_000;
+    const NOW: u64 = 21_000 * DAY;
+
+    #[test]
+    fn a_mail_outlives_a_jump_of_the_clock_but_not_its_three_days() {
+        let (ahead, behind) = (NOW + 365 * DAY, NOW - 2000 * DAY);
+        for (queued_ms, then_ms) in [(NOW, ahead), (ahead, NOW), (NOW, behind), (behind, NOW)] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("1.mail");
+            std::fs::write(&path, "").unwrap();
+            set_queued(&path, queued_ms).unwrap();
+            let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: queued_ms });
+            clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: then_ms });
+            assert_eq!(waiting(dir.path(), clock.time(), then_ms).len(), 1, "{queued_ms} {then_ms}");
+            assert!(waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty() && !path.exists());
+        }
+    }
+}
