@@ -36,7 +36,7 @@ pub async fn make(
     let (parts, body) = request.into_parts();
     let OptionsDocument { small, hide_names } = body::document(&node, &parts.headers, body).await?;
     let bundle = node.make_bundle(&caller, BundleOptions { small, hide_names }).await?;
-    Ok((StatusCode::CREATED, Json(bundle.view.clone())))
+    Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
 
 /// `POST /v1/debug/bundles/{id}/send?part=`: to the vendor.
@@ -57,8 +57,8 @@ pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> 
 }
 
 /// `GET /v1/debug/bundles`.
-pub async fn list(State(node): State<Node>) -> Json<Value> {
-    let bundles: Vec<_> = node.bundles().iter().map(|bundle| bundle.view.clone()).collect();
+pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
+    let bundles: Vec<_> = node.bundles().iter().map(|bundle| bundle.view_for(&caller)).collect();
     Json(json!({ "bundles": bundles, "history": node.bundle_history().await }))
 }
 
@@ -70,10 +70,10 @@ pub async fn fetch(
 ) -> Result<Response, Problem> {
     let id = path::segment(uri.path(), 3)?;
     let bundle = node.bundle(&id)?;
-    if Query::parse(&uri, &["file"])?.bytes("file").is_none() {
-        node.note_download(&caller, &id).await;
-    }
-    answer(&bundle, &uri)
+    // The answer comes first, so that only the name of a real file gets into the audit.
+    let response = answer(&bundle, &uri)?;
+    node.note_download(&caller, &id, Query::parse(&uri, &["file"])?.text("file")?).await;
+    Ok(response)
 }
 
 /// A bundle, or one of its files as text.

@@ -1,7 +1,5 @@
 //! `/support`: a file with all that is known of the cluster, for people who cannot reach it.
 
-use std::sync::Arc;
-
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
@@ -12,7 +10,7 @@ use crate::console::{form, page, show};
 use crate::http::problem::Problem;
 use crate::node::Node;
 use crate::node::diagnostics::bundle::history::Step;
-use crate::node::diagnostics::bundle::{Bundle, BundleOptions};
+use crate::node::diagnostics::bundle::{BundleOptions, BundleView};
 use crate::node::error::NodeError;
 use crate::proto::access::scope::Need;
 
@@ -26,7 +24,7 @@ pub const SEND: &str = "/support/send";
 #[template(path = "bundle/support.html")]
 struct Support {
     page: Page,
-    bundles: Vec<Arc<Bundle>>,
+    bundles: Vec<BundleView>,
     history: Vec<Step>,
     may_send: bool,
     /// Why the last mail waits.
@@ -41,7 +39,8 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
     let refused = node.mail_state().flatten();
     let mail = refused.map_or_else(String::new, |why| format!("A mail waits, as the relay does not take it: {why}"));
     let may_send = node.reaches_support() && visit.caller.may(Need::Operate);
-    Support { page, bundles: node.bundles(), history, may_send, mail, done: "", wrong: String::new() }
+    let bundles = node.bundles().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
+    Support { page, bundles, history, may_send, mail, done: "", wrong: String::new() }
 }
 
 /// `GET /support`.

@@ -10,6 +10,8 @@ use zip::ZipArchive;
 use crate::support::{Node, call, eventually, ringfort_in};
 use crate::tls_files::write_pair;
 
+mod device_text;
+
 pub async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)>) {
     let made = node.owner().tell(Method::POST, "/v1/debug/bundle", &wish).await.map_err(|f| f.message).unwrap();
     let path = format!("/v1/debug/bundles/{}", made["id"].as_str().unwrap());

@@ -34,6 +34,7 @@ use crate::node::diagnostics::series::{Range, Sample};
 use crate::node::diagnostics::timeline::Filter;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
+use crate::proto::access::scope::Need;
 use crate::proto::control::State;
 
 pub mod age;
@@ -78,13 +79,17 @@ pub struct BundleView {
     /// Only the vendor can read it.
     pub encrypted: bool,
     pub files: Vec<FileView>,
-    /// What the pseudonyms in it stand for. This stays at the site.
+    /// What the pseudonyms in it stand for. Empty for all but its maker and admins.
     pub names: BTreeMap<String, String>,
 }
 
 /// A bundle.
 pub struct Bundle {
+    /// Without the table of pseudonyms: see [`Self::view_for`].
     pub view: BundleView,
+    names: BTreeMap<String, String>,
+    /// None in the rescue console, which hides no names.
+    maker: Option<Caller>,
     /// A ZIP file; where the vendor has a key, encrypted to it.
     pub bytes: Bytes,
     /// The same, for who looks into it here.
@@ -96,6 +101,16 @@ pub struct Bundle {
 }
 
 impl Bundle {
+    /// What this caller may know of it.
+    #[must_use]
+    pub fn view_for(&self, caller: &Caller) -> BundleView {
+        // The maker may come back from another address, or in another session.
+        let identity = |caller: &Caller| Caller { from: None, session: None, ..caller.clone() };
+        let is_maker = self.maker.as_ref().map(identity) == Some(identity(caller));
+        let names = if is_maker || caller.may(Need::Admin) { self.names.clone() } else { BTreeMap::new() };
+        BundleView { names, ..self.view.clone() }
+    }
+
     /// What the file is called.
     #[must_use]
     pub fn name(&self) -> String {
@@ -181,7 +196,8 @@ impl Node {
         let me = self.who().name.clone();
         let vendor = self.0.support.key;
         let packing = move || pack(parts, names, &secrets, options, &me, vendor).map_err(NodeError::Unsuitable);
-        let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
+        let packed = worker::block("packing a bundle", packing).await?;
+        let bundle = Arc::new(Bundle { maker: Some(caller.clone()), ..packed });
         self.0.bundles.keep(&bundle);
         let what = format!("takes diagnostics bundle {}, {} KiB", bundle.view.id, bundle.view.bytes >> 10);
         self.note_bundle(caller, what).await;
@@ -304,7 +320,7 @@ fn pack(
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
     for Part { name, source, said, took_ms } in parts {
-        let failed = said.as_ref().err().map(|why| names.show(why));
+        let failed = said.as_ref().err().map(|why| names.show(&fields::without_secrets(why)));
         origins.insert(name, Origin { source, took_ms, failed });
         if let Ok(mut document) = said {
             fields.clean(&mut document, &mut names);
@@ -333,9 +349,9 @@ fn pack(
         let sealed = sealed.map_err(|_failed| "the bundle could not be encrypted".to_owned())?;
         let (encrypted, bytes) = (sealed.is_some(), sealed.map_or_else(|| zip.clone(), Bytes::from));
         let (made, names) = (time::rfc3339(now_ms), names.table());
-        let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names };
+        let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names: BTreeMap::new() };
         let findings = Findings::of(&documents).to_string();
-        return Ok(Bundle { view, bytes, zip, findings, part_bytes: Mutex::default() });
+        return Ok(Bundle { view, names, maker: None, bytes, zip, findings, part_bytes: Mutex::default() });
     }
 }
 

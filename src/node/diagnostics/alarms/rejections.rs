@@ -1,7 +1,9 @@
 //! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
-//! effect. Otherwise it names the requests and their clients.
+//! effect. Otherwise it names the problem code and the clients. It never quotes a request.
 
 use crate::node::Node;
+use crate::proto::access::audit::Chain;
+use crate::proto::control::{Command, State};
 use crate::proto::diagnostics::alarm::Finding;
 use crate::proto::diagnostics::alarm::code::Code;
 use crate::proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
@@ -10,12 +12,30 @@ impl Node {
     pub(super) fn many_rejected(&self) -> Option<Finding> {
         let many = self.refusals().many_rejected(self.telemetry().of_values())?;
         let asks = if matches!(many.code, "busy" | "too_slow") { self.who_asks_most() } else { String::new() };
-        Some(Finding::new(Code::RequestsRefused, self.me(), in_words(&many) + &asks, to_do(&many)))
+        Some(Finding::new(Code::RequestsRefused, self.me(), in_words(&many, &self.state()) + &asks, to_do(&many)))
     }
 }
 
-fn in_words(many: &ManyRejected) -> String {
-    let ManyRejected { asked, refused, fault, code, times, last, most } = many;
+/// Why they were refused, in words that no device chose. A refusal that blames the request may quote a value or a token.
+fn reason(many: &ManyRejected, state: &State) -> Option<String> {
+    match (many.code, many.fault) {
+        (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
+            Some(many.last.clone())
+        }
+        ("no_such_bucket", Fault::Theirs) => {
+            // A password can be a valid bucket name, so the name must be one that the cluster had.
+            let name = many.last.split('`').nth(1)?;
+            let removal = Command::RemoveBucket { name: name.to_owned() }.in_words();
+            let was_removed = state.audit_chain(Chain::All).entries().any(|entry| entry.what == removal);
+            was_removed.then(|| format!("bucket `{name}` was removed"))
+        }
+        (_, Fault::Theirs) => None,
+    }
+}
+
+fn in_words(many: &ManyRejected, state: &State) -> String {
+    let ManyRejected { asked, refused, fault, code, times, most, .. } = many;
+    let reason = reason(many, state).map(|reason| format!(" ({reason})")).unwrap_or_default();
     let percent = refused.saturating_mul(100) / (*asked).max(1);
     let whose = match fault {
         Fault::Ours => "though nothing was wrong with them",
@@ -24,8 +44,8 @@ fn in_words(many: &ManyRejected) -> String {
     let most = most.filter(|(_, count)| count.saturating_mul(2) > *times);
     let most = most.map(|(from, _)| format!(", most of these from {from}")).unwrap_or_default();
     format!(
-        "In the last minute {refused} of {asked} requests of devices ({percent} %) were refused, {whose}: {times} with `{code}` \
-         (\"{last}\"){most}."
+        "In the last minute {refused} of {asked} requests of devices ({percent} %) were refused, {whose}: {times} with `{code}`\
+         {reason}{most}."
     )
 }
 
@@ -44,6 +64,8 @@ fn to_do(many: &ManyRejected) -> &'static str {
              removed it."
         }
         (_, Fault::Ours) => "Look at the other alarms, then in `ringfort logs --level warn`.",
-        (_, Fault::Theirs) => "Look at what these devices send: their configuration or their release is wrong.",
+        (_, Fault::Theirs) => {
+            "Look at what these devices send: their configuration or their release is wrong. The answer that they get names the mistake."
+        }
     }
 }

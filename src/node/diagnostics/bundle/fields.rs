@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::base::redact;
 use crate::node::diagnostics::bundle::names::Names;
+use crate::node::diagnostics::bundle::secrets;
 
 /// In place of a value that nobody declared.
 pub const UNDECLARED: &str = "[not declared]";
@@ -61,7 +62,7 @@ impl Fields {
     /// Leaves what may go.
     pub fn clean(&self, value: &mut Value, names: &mut Names) {
         match value {
-            Value::String(text) => *text = names.show(&redact::addresses(text)),
+            Value::String(text) => *text = names.show(&without_secrets(text)),
             Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
             Value::Object(members) => {
                 // A row of the configuration.
@@ -88,9 +89,14 @@ impl Fields {
     }
 }
 
+/// A text without tokens, and without the passwords and signatures of URLs.
+pub fn without_secrets(text: &str) -> String {
+    redact::addresses(&secrets::mask_tokens(text))
+}
+
 fn hide(value: &mut Value, names: &mut Names) {
     match value {
-        Value::String(text) => *text = names.replace(&redact::addresses(text)),
+        Value::String(text) => *text = names.replace(&without_secrets(text)),
         Value::Array(items) => items.iter_mut().for_each(|item| hide(item, names)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
     }

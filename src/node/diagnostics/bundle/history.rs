@@ -53,9 +53,13 @@ impl Node {
         steps.into_iter().rev().take(STEPS_MAX).collect()
     }
 
-    /// Notes that somebody fetches a whole bundle.
-    pub async fn note_download(&self, caller: &Caller, id: &str) {
-        self.note_bundle(caller, format!("downloads diagnostics bundle {id}")).await;
+    /// Notes that somebody fetches a whole bundle, or one of its files.
+    pub async fn note_download(&self, caller: &Caller, id: &str, file: Option<&str>) {
+        let what = match file {
+            Some(file) => format!("reads diagnostics bundle {id}, file {file}"),
+            None => format!("downloads diagnostics bundle {id}"),
+        };
+        self.note_bundle(caller, what).await;
     }
 
     /// `what`: a verb, then `diagnostics bundle`.

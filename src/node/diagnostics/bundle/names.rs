@@ -1,5 +1,5 @@
 //! Names and addresses of the customer, and the pseudonyms in their place. The same name has the same pseudonym in every bundle
-//! of a cluster; what it stands for is told only to who makes the bundle.
+//! of a cluster; what it stands for is told only to its maker and to admins.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,12 +7,15 @@ use std::net::IpAddr;
 use aho_corasick::{AhoCorasick, MatchKind};
 
 use crate::base::checksum::HmacKey;
+use crate::proto::access::audit::Chain;
 use crate::proto::control::State;
 
 /// A shorter name is a word of the texts, too.
 const NAME_LETTERS_MIN: usize = 2;
 /// What stands before a name in a sentence, also of one that is gone.
-const NAMED: [&str; 6] = ["user `", "token `", "bucket `", "node `", "machine `", "`, in `"];
+const NAMED: [&str; 7] = ["user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
+/// In the audit, what stands before the buckets and key prefixes of a limited token. They end the sentence.
+const AREAS: &str = ", only in `";
 
 /// What becomes of names.
 pub enum Names {
@@ -41,6 +44,11 @@ impl Names {
         let others = state.users.keys().chain(state.buckets.keys()).chain(state.tasks.all.keys()).cloned();
         let tokens = state.tokens.values().map(|token| token.name.clone());
         let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
+        // Log fields still name removed buckets, tokens and users, with no sentence around them.
+        for entry in state.audit_chain(Chain::All).entries() {
+            let quoted = NAMED.iter().filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
+            known.extend(quoted.map(|(name, _)| name.to_owned()));
+        }
         known.retain(|name| name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err());
         known.sort_unstable();
         known.dedup();
@@ -52,7 +60,11 @@ impl Names {
     /// A text without the names in it.
     pub fn show(&mut self, text: &str) -> String {
         let Self::Hidden(hidden) = self else { return text.to_owned() };
-        hidden.without_names(text)
+        // A prefix may contain any character, and the text may be cut short, so all the rest is hidden.
+        let Some((before, areas)) = text.split_once(AREAS) else { return hidden.without_names(text) };
+        let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
+        let areas: Vec<String> = areas.map(|area| hidden.pseudonym("name", area)).collect();
+        format!("{}{AREAS}{}`", hidden.without_names(before), areas.join("`, `"))
     }
 
     /// In place of something that is a name as a whole.

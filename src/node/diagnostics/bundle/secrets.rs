@@ -1,5 +1,6 @@
 //! Scans a bundle for secrets before it may leave. It looks for every secret that this machine knows, as plain text,
-//! hex, base64 or part of a URL. It also looks for anything shaped like a token.
+//! hex, base64 or part of a URL. Text that is shaped like a token is masked instead: anybody can make some up, and that
+//! must not stop a bundle.
 
 use std::fs;
 use std::path::Path;
@@ -61,23 +62,29 @@ impl Secrets {
 
     /// What is in these bytes that must not be, for people.
     pub fn find(&self, bytes: &[u8]) -> Option<String> {
-        let known = self.forms.as_ref().and_then(|forms| forms.find(bytes));
-        if let Some(found) = known {
-            return self.of.get(found.pattern().as_usize()).cloned();
-        }
-        let is_token = |begin: &str| {
-            let finder = AhoCorasick::new([begin]).ok()?;
-            let is_letter = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            let mut found = finder.find_iter(bytes);
-            let is_one = |at: aho_corasick::Match| {
-                let letters = bytes.get(at.end()..).unwrap_or_default().iter().take_while(is_letter).count();
-                let before = at.start().checked_sub(1).and_then(|before| bytes.get(before));
-                letters >= TOKEN_LETTERS_MIN && !before.as_ref().is_some_and(is_letter)
-            };
-            found.any(is_one).then_some(())
-        };
-        [TOKEN_PREFIX, invite::PREFIX].into_iter().find_map(is_token).map(|()| "a token".to_owned())
+        let found = self.forms.as_ref()?.find(bytes)?;
+        self.of.get(found.pattern().as_usize()).cloned()
     }
+}
+
+/// Replaces everything that looks like a token or an invite.
+pub fn mask_tokens(text: &str) -> String {
+    mask(&mask(text, TOKEN_PREFIX), invite::PREFIX)
+}
+
+fn mask(text: &str, prefix: &str) -> String {
+    let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((before, behind)) = rest.split_once(prefix) {
+        shown.push_str(before);
+        let (letters, after) = behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));
+        // `perf_…` may be a long name, but `Bearer%20rf_…` is a token: names have no capitals.
+        let is_name = shown.ends_with(is_letter) && !letters.contains(char::is_uppercase);
+        let is_token = letters.len() >= TOKEN_LETTERS_MIN && !is_name;
+        shown.push_str(if is_token { "[masked token]" } else { prefix });
+        rest = if is_token { after } else { behind };
+    }
+    shown + rest
 }
 
 /// The number in a private key, without what every such file has, or its certificate.
@@ -117,7 +124,7 @@ fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Secrets, private};
+    use super::{Secrets, mask_tokens, private};
     use crate::base::codec;
 
     #[test]
@@ -139,11 +146,19 @@ mod tests {
                 assert_eq!(secrets.find(&document).as_deref(), Some("the key"), "{shift} {}", form.escape_ascii());
             }
         }
+        assert_eq!(secrets.find(b"no secret"), None);
+    }
+
+    #[test]
+    fn tokens_and_invites_are_masked_and_names_are_not() {
+        let letters = "0123456789abcdefghijABCDEFGHIJ0123456789-_x";
         assert_eq!(
-            secrets.find(b"token rf_0123456789abcdefghijABCDEFGHIJ0123456789-_x in a log").as_deref(),
-            Some("a token")
+            mask_tokens(&format!("rf_{letters} Bearer%20rf_{letters}, `ringfort-join-{letters}`")),
+            "[masked token] Bearer%20[masked token], `[masked token]`"
         );
-        assert_eq!(secrets.find(b"a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be"), None);
+        let harmless =
+            "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
+        assert_eq!(mask_tokens(harmless), harmless);
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub struct ManyRejected {
     /// The commonest code, how often, and what was said the last time.
     pub code: &'static str,
     pub times: u64,
-    /// What was said the last time.
+    /// What was said the last time. It may quote the request, so it must not be shown unchecked.
     pub last: String,
     /// From where most of these came, and how many at least.
     pub most: Option<(IpAddr, u64)>,

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use crate::base::time;
 use crate::proto::diagnostics::logline::Record;
+use crate::proto::diagnostics::old_quotes;
 
 /// Cuts a text to so many bytes at the most, the word about it included where there is room for one.
 pub fn cut(text: &mut String, bytes_max: usize) {
@@ -106,9 +107,10 @@ pub fn with_names(text: &str) -> String {
     shown + rest
 }
 
-/// A record with such text only.
+/// A record with such text only, and without a request that an older release quoted in it.
 #[must_use]
-pub fn plain_record(record: Record) -> Record {
+pub fn plain_record(mut record: Record) -> Record {
+    old_quotes::remove(&mut record.message);
     let fields = record.fields.iter().map(|(name, value)| (plain(name), plain(value))).collect();
     Record {
         target: plain(&record.target),
