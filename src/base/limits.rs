@@ -50,9 +50,6 @@ pub const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 /// Concurrent values kept for one key; beyond it a writer is told to merge (409) rather than let the set grow.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// Operation ids from an `Idempotency-Key` kept with one object.
-pub const KEYED_OPS_MAX: usize = 32;
-
 /// Random operation ids kept with one object: they guard against forwards and retries among nodes of the last seconds.
 /// A hot key would otherwise carry thousands of them into every record.
 pub const RANDOM_OPS_MAX: usize = 16;

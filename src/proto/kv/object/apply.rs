@@ -1,15 +1,20 @@
 //! Read-modify-write of one object.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::base::checksum;
-use crate::base::limits::{KEYED_OPS_MAX, RANDOM_OPS_MAX, SIBLINGS_MAX};
+use crate::base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX, SIBLINGS_MAX};
+use crate::base::{checksum, time};
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Context, Dot};
-use crate::proto::kv::object::merge::{copies, keep_latest};
+use crate::proto::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
 use crate::proto::kv::object::{
     Action, Basis, Condition, Content, Memory, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
 };
+
+/// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused instead.
+const RETRY_WINDOW_MS: u64 = 30_000;
 
 /// What became of an update. Only `Applied` changes anything.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +51,7 @@ pub enum Refusal {
     /// The operation id was used for another request.
     #[error("this idempotency key was used for another request")]
     OpReused,
-    #[error("this key has {KEYED_OPS_MAX} idempotency keys of the last ten minutes; wait, or write without one")]
+    #[error("this key got {KEYED_OPS_MAX} writes with an idempotency key in 30 s; wait, or write without one")]
     TooManyOps,
     #[error("this key has {SIBLINGS_MAX} concurrent values; read them, merge them, and write with their context")]
     TooManySiblings,
@@ -134,8 +139,14 @@ fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
             (!fits).then_some(Refusal::ConditionFailed)
         }
     };
-    let keyed = old.ops.iter().filter(|seen| seen.answer.is_some() && mint.memory.is_fresh(seen)).count();
-    condition.or_else(|| (update.keyed && keyed >= KEYED_OPS_MAX).then_some(Refusal::TooManyOps))
+    condition.or_else(|| (update.keyed && is_flooded(old, mint.memory)).then_some(Refusal::TooManyOps))
+}
+
+/// Whether one more `Idempotency-Key` would push out one that a client may still retry.
+fn is_flooded(old: &Object, memory: Memory) -> bool {
+    let young_above = memory.now_ms.saturating_add(time::millis(KEYED_OP_TTL) - RETRY_WINDOW_MS);
+    let young = old.ops.iter().filter(|seen| is_keyed(seen) && memory.is_fresh(seen) && seen.until_ms >= young_above);
+    old.ops.len() >= KEYED_OPS_MAX && young.map(|seen| seen.id).collect::<BTreeSet<_>>().len() >= KEYED_OPS_MAX
 }
 
 /// The old siblings that stay beside the new one: those the writer had not read, under any dot of theirs. None in an `lww`
@@ -182,9 +193,11 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
     let fresh = |seen: &&SeenOp| memory.holds(seen);
     let kept = |seen: &&SeenOp| seen.id != update.op && old.ops.iter().filter(fresh).any(|other| other.id == seen.id);
     let mut ops: Vec<SeenOp> = old.ops.iter().filter(kept).cloned().collect();
-    // Random ids are bounded too: under a storm of writes to one key the oldest give way. They only guard against
-    // forwards of the last seconds, keyed ones are bounded by a refusal instead.
-    keep_latest(&mut ops, RANDOM_OPS_MAX - usize::from(new.is_some()));
+    // Under a storm of writes the oldest random ids give way. They only guard against forwards of the last seconds.
+    keep_latest(&mut ops, is_random, RANDOM_OPS_MAX - usize::from(new.is_some()));
+    if update.keyed {
+        keep_latest(&mut ops, is_keyed, KEYED_OPS_MAX - 1);
+    }
     ops.reserve_exact(usize::from(new.is_some()));
     ops.extend(new);
     ops

@@ -13,6 +13,11 @@ use crate::proto::kv::causal::Dot;
 use crate::proto::kv::object::{Object, SeenOp, Sibling};
 use crate::proto::mutant::Mutant;
 
+/// Idempotency keys that one object remembers: the retry window of a device that writes twice a second.
+pub(super) const KEYED_OPS_MAX: usize = 64;
+/// A merge keeps some more, because two coordinators may each have accepted writes that the other had not seen.
+pub(super) const KEYED_OPS_MERGED_MAX: usize = KEYED_OPS_MAX + 32;
+
 /// Merges two views of a key in a bucket of this kind. More siblings than a write may leave can come of it; nothing is
 /// dropped for that.
 #[must_use]
@@ -84,22 +89,32 @@ fn operations(a: &Object, b: &Object) -> Vec<SeenOp> {
     }
     // By their stamps, for these never go back where something was seen; the clocks behind `until_ms` are of many lives.
     ops.sort_by_key(|op| (op.stamp, op.dot));
-    keep_latest(&mut ops, RANDOM_OPS_MAX);
+    keep_latest(&mut ops, is_random, RANDOM_OPS_MAX);
+    keep_latest(&mut ops, is_keyed, KEYED_OPS_MERGED_MAX);
     ops
 }
 
-/// Forgets the oldest of the operations with random ids, beyond so many. All copies of one go together: what is left of
-/// them would say that the others were never here.
-pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, max: usize) {
+/// Whether a client named the operation with an `Idempotency-Key`.
+pub(super) fn is_keyed(op: &SeenOp) -> bool {
+    op.answer.is_some()
+}
+
+pub(super) fn is_random(op: &SeenOp) -> bool {
+    op.answer.is_none()
+}
+
+/// Keeps the latest `max` operations of one sort. All copies of one go together: what is left of them would say that
+/// the others were never here.
+pub(super) fn keep_latest(ops: &mut Vec<SeenOp>, is_of_sort: fn(&SeenOp) -> bool, max: usize) {
     if ops.len() <= max {
         return;
     }
-    let mut random: Vec<OpId> = Vec::with_capacity(ops.len());
-    for op in ops.iter().rev().filter(|op| op.answer.is_none()) {
-        if !random.contains(&op.id) {
-            random.push(op.id);
+    let mut ids: Vec<OpId> = Vec::with_capacity(ops.len());
+    for op in ops.iter().rev().filter(|op| is_of_sort(op)) {
+        if !ids.contains(&op.id) {
+            ids.push(op.id);
         }
     }
-    let forgotten = random.get(max..).unwrap_or_default();
+    let forgotten = ids.get(max..).unwrap_or_default();
     ops.retain(|op| !forgotten.contains(&op.id));
 }

@@ -9,6 +9,7 @@ use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::causal::{Actor, Context};
 use crate::proto::kv::key::{IndexKey, Key};
 use crate::proto::kv::object::apply::{Outcome, Refusal, apply, remint};
+use crate::proto::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
 use crate::proto::kv::object::{Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update};
 
 fn put(kind: Kind, text: &str, op: u128) -> Update {
@@ -198,30 +199,62 @@ fn siblings_and_remembered_operations_are_bounded() {
     let more = put(Kind::Siblings, "x", 99);
     assert_eq!(apply(Some(&object), &more, mint(1, 65)), Outcome::Refused(Refusal::TooManySiblings));
     assert_eq!(object.ops.len(), RANDOM_OPS_MAX);
-    let mut object = Object::default();
-    for i in 1..=32 {
-        let keyed = Update { keyed: true, basis: Basis::Current, ..put(Kind::Siblings, "x", i.into()) };
-        object = applied(Some(&object), &keyed, mint(1, i)).0;
+}
+
+/// Write `number` of a device with idempotency keys, sent at this time.
+fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
+    let op_until_ms = Some(now_ms + 600_000);
+    let update = Update { keyed: true, basis: Basis::Current, op_until_ms, ..put(kind, "x", number.into()) };
+    apply(Some(object), &update, NewVersion { now_ms, memory: Memory { now_ms, ..MEMORY }, ..mint(1, number) })
+}
+
+#[test]
+fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_replica() {
+    for (kind, every_ms, retry_after) in [(Kind::Lww, 1000, 30), (Kind::Siblings, 500, 60), (Kind::Lww, 10_000, 59)] {
+        let (mut coordinator, mut replica) = (Object::default(), Object::default());
+        for number in 1..700 {
+            let now_ms = number * every_ms;
+            let Outcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms) else {
+                panic!("write {number} of one every {every_ms} ms");
+            };
+            replica = merge(&replica, &object, kind);
+            coordinator = object;
+            assert!(coordinator.ops.len() <= KEYED_OPS_MAX && replica.ops.len() <= KEYED_OPS_MERGED_MAX);
+            for holder in [&coordinator, &replica] {
+                let retry = keyed_at(holder, kind, number.saturating_sub(retry_after).max(1), now_ms);
+                assert!(matches!(retry, Outcome::Duplicate { .. }), "at write {number}");
+            }
+        }
     }
-    let keyed = Update { keyed: true, ..put(Kind::Siblings, "x", 99) };
-    assert_eq!(apply(Some(&object), &keyed, mint(1, 33)), Outcome::Refused(Refusal::TooManyOps));
+}
+
+#[test]
+fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
+    let mut stored = Object::default();
+    for number in 1..=64 {
+        let Outcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number) else { panic!("{number}") };
+        stored = object;
+    }
+    assert_eq!(keyed_at(&stored, Kind::Lww, 65, 30_001), Outcome::Refused(Refusal::TooManyOps));
+    assert!(matches!(keyed_at(&stored, Kind::Lww, 1, 30_001), Outcome::Duplicate { .. }));
+    assert!(matches!(keyed_at(&stored, Kind::Lww, 65, 30_002), Outcome::Applied { .. }));
 }
 
 #[test]
 fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit() {
     let keyed = |op: u128| Update { keyed: true, basis: Basis::Current, ..put(Kind::Siblings, "x", op) };
     let mut object = Object::default();
-    for i in 1..=32 {
+    for i in 1..=64 {
         object = applied(Some(&object), &keyed(i.into()), mint(1, i)).0;
     }
     // Long after their time by the clock of the new life, which may be another one.
-    let begun = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: true }, ..mint(1, 33) };
+    let begun = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: true }, ..mint(1, 65) };
     assert!(matches!(apply(Some(&object), &keyed(7), begun), Outcome::Duplicate { .. }));
     assert!(matches!(apply(Some(&object), &keyed(99), begun), Outcome::Applied { .. }));
-    let later = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: false }, ..mint(1, 33) };
+    let later = NewVersion { memory: Memory { now_ms: 9_000_000, just_begun: false }, ..mint(1, 65) };
     assert!(matches!(apply(Some(&object), &keyed(7), later), Outcome::Applied { .. }));
     // Noted while the clock was far ahead: nothing is remembered for so long.
-    let behind = NewVersion { memory: Memory { now_ms: 5, just_begun: false }, ..mint(1, 33) };
+    let behind = NewVersion { memory: Memory { now_ms: 5, just_begun: false }, ..mint(1, 65) };
     assert!(matches!(apply(Some(&object), &keyed(99), behind), Outcome::Applied { .. }));
 }
 
