@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::cluster::Cluster;
 use crate::support::{Node, Reply, call, eventually};
 
 const ROWS: usize = 700;
@@ -208,4 +209,25 @@ async fn a_bucket_that_is_removed_is_gone_everywhere_and_one_of_its_name_is_empt
         let empty = eventually("the new bucket", async || listed(node, 100).await.ok()).await;
         assert_eq!(empty, Model::new());
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_short_list_gets_through_many_expired_keys() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("log", json!({ "ttl": "1ms" })).await;
+    let client = cluster.client(0);
+    let rows: String = (0..50_000).map(|at| format!("{{\"key\":\"1{at:05}\",\"value\":1}}\n")).collect();
+    assert_eq!(call(&client, "POST", "/v1/buckets/log/import?format=ndjson", &[], rows).await.status, 200);
+    assert_eq!(call(&client, "PUT", "/v1/kv/log/2?ttl=1d", &[], "2").await.status, 200);
+    let (mut after, mut keys) = (String::new(), Vec::new());
+    loop {
+        let page = call(&client, "GET", &format!("/v1/kv/log?limit=1&after={after}"), &[], "").await;
+        assert_eq!(page.status, 200, "{page:?}");
+        let page = page.json();
+        keys.extend(page["keys"].as_array().unwrap().iter().map(|listed| listed["key"].clone()));
+        let Some(next) = page["next"].as_str() else { break };
+        assert!(next > after.as_str(), "each page moves on");
+        after = next.to_owned();
+    }
+    assert_eq!(keys, ["2"]);
 }

@@ -75,16 +75,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let size = node.activity(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
     let url = data::bucket_url(&bucket);
     let here = format!("{url}?prefix={}", data::escape(prefix));
-    let there = |way: &str, key: Option<&Listed>| key.map(|key| format!("{here}&{way}={}", data::escape(&key.key)));
-    let (first, last) = (turned.keys.first(), turned.keys.last());
+    let there = |way: &str, key: Option<Vec<u8>>| key.map(|key| format!("{here}&{way}={}", data::escape(&key)));
     let template = Keys {
         page: Page::new(&node, &visit, Section::Data, bucket.clone()),
         prefix: String::from_utf8(prefix.to_vec()).unwrap_or_default(),
         prefix_shown: data::shown(prefix),
         rows: turned.rows,
         size,
-        previous: there("before", first.filter(|_| turned.more_before)),
-        next: there("after", last.filter(|_| turned.more_behind)),
+        previous: there("before", turned.before),
+        next: there("after", turned.after),
         done: match query.text("done")? {
             Some("made") => "The bucket is made.",
             Some("deleted") => "The key is deleted.",
@@ -98,12 +97,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&template)
 }
 
-/// Keys in byte order, and whether there are others on either side.
+/// Keys in byte order, and where the pages on either side begin.
 struct KeysPage {
-    keys: Vec<Listed>,
     rows: Vec<Row>,
-    more_before: bool,
-    more_behind: bool,
+    before: Option<Vec<u8>>,
+    after: Option<Vec<u8>>,
 }
 
 /// What is listed, and what of its values is shown.
@@ -132,19 +130,29 @@ async fn turn(
     before: Option<&[u8]>,
 ) -> Result<KeysPage, NodeError> {
     if let Some(before) = before {
-        let (list::Page { mut keys, next }, values) = asked.list(node, before, Way::Back).await?;
-        let (mut rows, cut) = rows(asked, &mut keys, &values);
-        keys.reverse();
+        let (mut rows, first, next) = walk(node, asked, before, Way::Back).await?;
         rows.reverse();
-        if next.is_some() || cut {
-            return Ok(KeysPage { keys, rows, more_before: true, more_behind: true });
+        if next.is_some() {
+            return Ok(KeysPage { rows, after: first.or_else(|| next.clone()), before: next });
         }
         // This is the first page: shown from the beginning, and full.
     }
     let after = after.filter(|_| before.is_none()).unwrap_or_default();
-    let (list::Page { mut keys, next }, values) = asked.list(node, after, Way::Forward).await?;
+    let (rows, first, next) = walk(node, asked, after, Way::Forward).await?;
+    Ok(KeysPage { rows, before: first.or_else(|| next.clone()).filter(|_| !after.is_empty()), after: next })
+}
+
+/// Rows in the order of `way`, the first of their keys, and where to go on. A page without rows may go on too.
+async fn walk(
+    node: &Node,
+    asked: KeysQuery<'_>,
+    from: &[u8],
+    way: Way,
+) -> Result<(Vec<Row>, Option<Vec<u8>>, Option<Vec<u8>>), NodeError> {
+    let (list::Page { mut keys, next }, values) = asked.list(node, from, way).await?;
     let (rows, cut) = rows(asked, &mut keys, &values);
-    Ok(KeysPage { keys, rows, more_before: !after.is_empty(), more_behind: next.is_some() || cut })
+    let key = |listed: &Listed| listed.key.clone();
+    Ok((rows, keys.first().map(key), if cut { keys.last().map(key) } else { next }))
 }
 
 /// The rows of the first keys, as many as a page bears and at least one; the other keys are left to the next page.

@@ -1,5 +1,5 @@
 //! Lists: the keys of a bucket in byte order or against it, over all partitions, page by page. A page is complete or an
-//! error; it may be short, and says where to go on. [`here`] walks what this node holds, [`walk`] merges what enough
+//! error; it may be short or empty, and says where to go on. [`here`] walks what this node holds, [`walk`] merges what enough
 //! owners hold.
 
 use std::sync::Arc;
@@ -19,6 +19,9 @@ pub(in crate::node) mod walk;
 
 /// Bytes of a value that a list shows beside its key.
 const SHORT_BYTES_MAX: usize = 4096;
+
+/// A page that has skipped deleted and expired keys for so long ends early, before common clients give up.
+const SKIPPING_MS_MAX: u64 = 3000;
 
 /// A key in a list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,13 +87,17 @@ impl Node {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let turn = Arc::new(self.list_turn().await?);
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
+        let (skip_until_ms, mut has_skipped) = (now_ms() + SKIPPING_MS_MAX, false);
         // One more than are shown says whether there are more.
         let mut walk = Walk::new(self, bucket, range, depth, limit + 1, turn);
         let (mut keys, mut values, wall_ms) = (Vec::with_capacity(limit), Vec::new(), time::wall_ms());
         loop {
             match walk.ready() {
                 Ready::Entry(entry) => {
-                    let Some((size, at_ms)) = entry.live(wall_ms) else { continue };
+                    let Some((size, at_ms)) = entry.live(wall_ms) else {
+                        has_skipped = true;
+                        continue;
+                    };
                     if keys.len() == limit {
                         let next = keys.last().map(|last: &Listed| last.key.clone());
                         return Ok((Page { keys, next }, values));
@@ -104,16 +111,21 @@ impl Node {
                     }
                     keys.push(Listed { key: entry.key().to_vec(), size, at_ms });
                 }
-                Ready::Wanting => match walk.fill(until_ms).await {
-                    Ok(()) => {}
-                    // So far it is complete.
-                    Err(NodeError::TooSlow { .. }) if !keys.is_empty() => {
-                        return Ok((Page { keys, next: Some(walk.behind().to_vec()) }, values));
+                Ready::Wanting if has_skipped && now_ms() >= skip_until_ms => break,
+                Ready::Wanting => {
+                    if has_skipped {
+                        walk.widen();
                     }
-                    Err(error) => return Err(error),
-                },
+                    match walk.fill(until_ms).await {
+                        Ok(()) => {}
+                        Err(NodeError::TooSlow { .. }) if has_skipped || !keys.is_empty() => break,
+                        Err(error) => return Err(error),
+                    }
+                }
                 Ready::End => return Ok((Page { keys, next: None }, values)),
             }
         }
+        // The page is complete up to here.
+        Ok((Page { keys, next: Some(walk.behind().to_vec()) }, values))
     }
 }

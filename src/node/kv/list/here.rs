@@ -81,14 +81,13 @@ struct Source {
 }
 
 impl Here {
-    /// Stands before the first key. `limit`: how many are asked for at a time.
-    pub(in crate::node) fn new(node: &Node, part: Part, limit: usize) -> Self {
+    /// Stands before the first key.
+    pub(in crate::node) fn new(node: &Node, part: Part) -> Self {
         let after = &part.range.after;
         let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
         Self {
             node: node.clone(),
-            // Twice the even share: few partitions are asked a second time.
-            chunk: limit * 2 / part.partitions.len().max(1) + 2,
+            chunk: 0,
             sources: part.partitions.iter().map(source).collect(),
             heap: BinaryHeap::with_capacity(part.partitions.len()),
             part,
@@ -102,6 +101,8 @@ impl Here {
     /// The next entries, as many as asked for and as are worth one answer. Blocks, before the first until the index has
     /// everything acked so far. Where a partition turns out to be lost, what is gathered does not count.
     pub(in crate::node) fn gather(&mut self, limit: usize) -> Gathered {
+        // Twice the even share: few partitions are asked a second time.
+        self.chunk = limit * 2 / self.part.partitions.len().max(1) + 2;
         self.open();
         let (mut entries, mut weight) = (Vec::new(), 0);
         while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
@@ -250,7 +251,7 @@ impl Node {
         let range = Range { prefix: prefix.0.into(), after: after.0.into(), way };
         let part = Part { bucket, kind: known.kind, partitions, range, depth };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
-        let mut here = Here::new(self, part, limit);
+        let mut here = Here::new(self, part);
         let told = worker::block("telling rows", move || {
             // Held here: a node that gives up does not end the work.
             let _turn = turn;

@@ -82,6 +82,11 @@ impl Walk {
         Self { node, bucket, range, depth, limit, run: None, without, why: None, turn }
     }
 
+    /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
+    pub(in crate::node) fn widen(&mut self) {
+        self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
+    }
+
     /// The last key that was complete, or where it began.
     pub(in crate::node) fn behind(&self) -> &[u8] {
         &self.range.after
@@ -158,7 +163,7 @@ impl Walk {
             range: self.range.clone(),
             depth: self.depth,
         };
-        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.node, part(mine), self.limit)));
+        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.node, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
         Ok(Ok(Run { view, merging, here }))
     }
