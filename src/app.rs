@@ -194,7 +194,7 @@ fn started_by(name: &str) -> Option<u32> {
 }
 
 fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failure> {
-    let config = place.load()?;
+    let config = place.load_to_write()?;
     let logs = Logs::new();
     logs.listen(config.log());
     // Before anything that only a node does: this process inherits the environment of one.
@@ -221,6 +221,7 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
     if worker_of.is_some() {
         return worker_process(place, &config, logs);
     }
+    launch::check_owner(&config.data())?;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();

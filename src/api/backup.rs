@@ -42,9 +42,13 @@ pub async fn list(State(node): State<Node>) -> Result<Json<Value>, Problem> {
 }
 
 /// `GET /v1/backups/{name}`.
-pub async fn fetch(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+pub async fn fetch(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    Ok(download(&name, node.read_backup(&name).await?))
+    Ok(download(&name, node.read_backup(&caller, &name).await?))
 }
 
 /// `POST /v1/restore`.

@@ -123,6 +123,9 @@ impl From<NodeError> for Problem {
             NodeError::Busy => new(StatusCode::SERVICE_UNAVAILABLE, BUSY).outcome("failed").retry_after(1),
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
             NodeError::NoSuchBucket { .. } => new(StatusCode::NOT_FOUND, "no_such_bucket"),
+            NodeError::Restoring { .. } => {
+                new(StatusCode::SERVICE_UNAVAILABLE, "restoring").outcome("failed").retry_after(5)
+            }
             NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => new(StatusCode::URI_TOO_LONG, "key_too_long"),
             NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => new(StatusCode::BAD_REQUEST, "bad_key"),
@@ -133,6 +136,8 @@ impl From<NodeError> for Problem {
             NodeError::Corrupt { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed"),
             NodeError::TooLarge { .. } => new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed"),
             NodeError::Stopping => new(StatusCode::SERVICE_UNAVAILABLE, "stopping").outcome("failed").retry_after(1),
+            // Not 401: a device must try another node, not discard its token.
+            NodeError::NotAMember => new(StatusCode::SERVICE_UNAVAILABLE, "not_a_member").outcome("failed"),
             NodeError::IndexFailed { .. } => {
                 new(StatusCode::SERVICE_UNAVAILABLE, "index_failed").outcome("failed").retry_after(10)
             }
@@ -161,7 +166,9 @@ impl From<NodeError> for Problem {
             }
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
             // What is said of one write does not hold for the rows before it.
-            NodeError::Interrupted { source, .. } => Self { detail, outcome: None, ..Self::from(*source) },
+            NodeError::Interrupted { source, .. } | NodeError::RestoreStopped(source) => {
+                Self { detail, outcome: None, ..Self::from(*source) }
+            }
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
             NodeError::BadConfig(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),
             NodeError::Io { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "internal"),
@@ -192,7 +199,9 @@ fn refused(refusal: Refusal, detail: String) -> Problem {
         Refusal::ConditionOnLww => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_lww"),
         Refusal::ContextNeeded => (StatusCode::PRECONDITION_REQUIRED, "context_needed"),
         Refusal::OpReused => (StatusCode::CONFLICT, "idempotency_key_reused"),
-        Refusal::TooManyOps => (StatusCode::TOO_MANY_REQUESTS, "too_many_idempotency_keys"),
+        Refusal::TooManyOps => {
+            return Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_idempotency_keys", detail).retry_after(5);
+        }
         Refusal::TooManySiblings => (StatusCode::CONFLICT, "too_many_siblings"),
     };
     Problem::new(status, code, detail)

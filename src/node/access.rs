@@ -216,7 +216,7 @@ impl Node {
 
     /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
     pub(super) fn check_membership(&self) -> Result<(), NodeError> {
-        if self.0.cast_out.get().is_some() { Err(NodeError::NoContact { age: None }) } else { Ok(()) }
+        if self.0.cast_out.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
     }
 
     /// The cluster's invites.

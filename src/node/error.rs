@@ -22,6 +22,10 @@ pub enum NodeError {
     /// The bucket is not there.
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
+    #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
+    Restoring { name: String },
+    #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    RestoreStopped(Box<NodeError>),
     /// The caller's rights are not enough; says which would be, and which there are.
     #[error("{0}")]
     Forbidden(String),
@@ -53,6 +57,9 @@ pub enum NodeError {
     },
     #[error("this node is stopping; nothing was changed; use another")]
     Stopping,
+    /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
+    #[error("this machine is no longer in the cluster and accepts no token or sign-in; use another machine")]
+    NotAMember,
     /// The index cannot be read.
     #[error("{detail}; nothing was changed; the node starts anew and rebuilds it")]
     IndexFailed { detail: String },

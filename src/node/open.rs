@@ -329,7 +329,7 @@ fn assemble(
         addresses: OnceLock::new(),
         draining: watch::Sender::new(false),
         closed: watch::Sender::new(false),
-        cast_out: OnceLock::new(),
+        cast_out: crate::node::access::departure::remembered(&options.data),
         doorman: SignIns::new().map_err(NodeOpenError::SignIns)?,
         insides: InsideCache::default(),
         activity: Default::default(),

@@ -35,6 +35,7 @@ pub mod layout;
 pub mod members;
 pub mod part;
 pub mod recovery;
+pub mod restore;
 mod tasks;
 pub mod update;
 pub mod voters;

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::support::{Node, Reply, call, client, eventually, ringfort_in};
 
+mod restore;
+mod schedule;
+
 async fn ask(client: &Client, method: &str, path: &str, body: impl Into<Vec<u8>>) -> Reply {
     call(client, method, path, &[], body.into()).await
 }

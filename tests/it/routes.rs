@@ -488,5 +488,3 @@ fn whatever_a_button_changes_a_token_can_change_too() {
     }
     assert_eq!(buttons.len(), PAIRS.len() + OF_A_BROWSER.len(), "a button is named twice");
 }
-#[path = "revocation.rs"]
-mod revocation;

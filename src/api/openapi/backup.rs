@@ -10,7 +10,7 @@ pub fn describe(method: &str, path: &str) -> Option<Described> {
     Some(match (method, path) {
         ("GET", "/v1/backup") => plain(vec![
             (200, "Gzip over JSON lines; without its last line it is none", Content::File),
-            (503, "The node is busy", Content::Problem),
+            (503, "The node is busy, or the cluster is being restored", Content::Problem),
         ]),
         ("GET", "/v1/backups") => {
             plain(vec![(200, "The newest first; null where the node makes none", Content::Json("Backups"))])

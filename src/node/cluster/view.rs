@@ -1,7 +1,7 @@
 //! What this node shares with the drivers of its part in the cluster: its view of the ring, the way to ask others, what it
 //! noticed about them, and what waits for a word of theirs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::proto::cluster::ring::layout;
 use crate::proto::cluster::ring::layout::Assignment;
 use crate::proto::cluster::ring::numbers::BucketNumbers;
 use crate::proto::control::members::Member;
-use crate::proto::control::{Bucket, State};
+use crate::proto::control::{Bucket, State, restore};
 use crate::proto::kv::bucket::Kind;
 use crate::proto::kv::quorum::Quorum;
 use crate::proto::message::{Ended, Notice, Request, RequestFrame, ResponseFrame};
@@ -92,6 +92,8 @@ pub struct View {
     pub index: u64,
     pub state: Arc<State>,
     buckets: HashMap<BucketId, Known>,
+    /// Buckets that an unfinished restore keeps closed.
+    closed: BTreeSet<String>,
 }
 
 impl View {
@@ -99,7 +101,8 @@ impl View {
     pub(in crate::node) fn new(index: u64, state: Arc<State>) -> Self {
         let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
         let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
-        Self { index, state, buckets }
+        let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
+        Self { index, state, buckets, closed }
     }
 
     /// Who owns a partition.
@@ -108,12 +111,27 @@ impl View {
         self.state.layout.assignment(partition)
     }
 
-    /// A bucket by its name.
+    /// A bucket whose keys may be read and written.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`], [`NodeError::Restoring`].
+    pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+        self.check_open(bucket)?;
+        self.defined(bucket)
+    }
+
+    /// # Errors
+    /// [`NodeError::Restoring`].
+    pub fn check_open(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.closed.contains(bucket) { Err(NodeError::Restoring { name: bucket.to_owned() }) } else { Ok(()) }
+    }
+
+    /// A bucket, also while a restore fills it.
     ///
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
-    pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        let known = self.state.buckets.get(bucket).filter(|_| bucket != ledger::BUCKET);
+    pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+        let known = self.state.buckets.get(bucket).filter(|_| bucket != ledger::BUCKET && !restore::is_marker(bucket));
         known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
     }
 

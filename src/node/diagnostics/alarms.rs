@@ -32,6 +32,7 @@ use crate::proto::diagnostics::alarm::judge::{Faults, HeldBack, Lateness, Refuse
 use crate::proto::diagnostics::alarm::{Alarm, Board, Finding, Key, Moment, Subject, fold, judge};
 use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::proto::diagnostics::event::lasting;
+use crate::proto::diagnostics::old_quotes;
 
 mod access;
 mod alike;
@@ -231,8 +232,8 @@ impl Node {
                  and deletes still work."
             );
             let to_do = format!(
-                "Delete files on the same disk as {there}, but none inside {there}. Writes then work again \
-                                 by themselves."
+                "Remove a bucket or keys, or delete files on the same disk as {there}, but none inside {there}. Writes \
+                 then work again by themselves."
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         }
@@ -445,7 +446,10 @@ impl AllAlarms {
     }
 
     fn add(&mut self, node: NodeId, told: &Blob) {
-        let Ok(alarm) = serde_json::from_slice::<serde_json::Value>(&told.0) else { return };
+        let Ok(mut alarm) = serde_json::from_slice::<serde_json::Value>(&told.0) else { return };
+        if let Some(serde_json::Value::String(cause)) = alarm.get_mut("cause") {
+            old_quotes::remove(cause);
+        }
         let same = |other: &&mut ReportedAlarm| {
             ["code", "subject"].iter().all(|part| other.alarm.get(part).is_some_and(|it| alarm.get(part) == Some(it)))
         };

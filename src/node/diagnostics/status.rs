@@ -160,7 +160,7 @@ impl Node {
             loopback_only: self.is_loopback_only(),
             uptime_s: time::mono().saturating_duration_since(self.0.started).as_secs(),
             partitions: self.owned_partitions(),
-            buckets: self.state().user_buckets().count(),
+            buckets: self.state().visible_buckets().count(),
             ring: self.ring_counts(),
             control: self.control_view(),
             survives: self.survives(),

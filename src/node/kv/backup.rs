@@ -15,6 +15,8 @@ use crate::node::kv::export::{Lines, Pieces};
 use crate::node::{Node, worker};
 use crate::proto::control::Command;
 
+pub mod claim;
+mod files;
 pub mod format;
 pub mod keeper;
 pub mod restore;
@@ -35,6 +37,10 @@ fn failed(source: io::Error) -> NodeError {
     NodeError::Io { doing: DOING, source }
 }
 
+fn refused(what: impl std::fmt::Display) -> NodeError {
+    NodeError::Unsuitable(format!("{what}; nothing was changed"))
+}
+
 impl Node {
     /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
     ///
@@ -46,7 +52,14 @@ impl Node {
         if self.0.consensus.catch_up().await.is_ok() {
             self.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
         }
-        let state = self.state();
+        let view = self.view();
+        let state = Arc::clone(&view.state);
+        if state.is_being_restored() {
+            state
+                .unfinished_restores()
+                .flat_map(|restore| restore.closed)
+                .try_for_each(|name| view.check_open(&name))?;
+        }
         let head = Head {
             format: FORMAT,
             release: release::own().to_owned(),
@@ -66,7 +79,11 @@ impl Node {
         let node = self.clone();
         worker::feed("backup", to.clone(), async move {
             let mut saved = Ok(writer);
-            for (name, bucket) in state.user_buckets() {
+            for (name, bucket) in state.visible_buckets() {
+                // Half of a bucket would later pass for all of it.
+                if view.check_open(name).is_err() {
+                    continue;
+                }
                 let Ok(writer) = saved else { break };
                 let lines = node.rows_of(bucket, Arc::clone(&place));
                 let definition = bucket.definition.clone();

@@ -4,7 +4,7 @@ use crate::base::time;
 use crate::node::Node;
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
-use crate::proto::control::{Applied, Bucket, Command};
+use crate::proto::control::{Applied, Bucket, Command, Refused, restore};
 use crate::proto::kv::bucket::{Class, Definition, Kind};
 
 /// A wish for a bucket: what is not named stays as it is, or is the default.
@@ -26,7 +26,7 @@ impl Node {
     /// All buckets by name.
     #[must_use]
     pub fn buckets(&self) -> Vec<(String, Bucket)> {
-        self.state().user_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
+        self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 
     /// One bucket, as this node's copy has it.
@@ -34,7 +34,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
     pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
-        self.view().named(name).cloned()
+        self.view().defined(name).cloned()
     }
 
     /// The same; one that is not known here may have been made elsewhere a moment ago, and is waited for.
@@ -42,7 +42,10 @@ impl Node {
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
     pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
-        Ok(self.view_with(name).await?.named(name)?.clone())
+        match self.view_with(name).await {
+            Ok(view) => view.defined(name).cloned(),
+            Err(error) => self.bucket_here(name).or(Err(error)),
+        }
     }
 
     /// Makes or changes a bucket. Returns whether it is new.
@@ -53,6 +56,10 @@ impl Node {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.
         self.0.consensus.catch_up().await?;
+        self.view().check_open(name)?;
+        if restore::is_marker(name) {
+            return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
+        }
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
         let definition = known.unwrap_or_default().with(&options);
         let command = Command::PutBucket { name: name.to_owned(), definition };
@@ -63,14 +70,24 @@ impl Node {
         Ok(applied == Applied::Made)
     }
 
-    /// Removes a bucket and all its data.
+    /// Removes a bucket and all its data. An unfinished restore of that bucket is given up.
     ///
     /// # Errors
     /// [`NodeError::NoSuchBucket`] and others.
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        let id = self.view_with(name).await?.named(name)?.id;
-        self.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
-        self.0.store.progress().purge(id);
+        match self.bucket_view(name).await {
+            Ok(bucket) => {
+                self.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
+                self.0.store.progress().purge(bucket.id);
+            }
+            // The restore has not created it yet.
+            Err(NodeError::Restoring { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let restore = self.state().unfinished_restores().find(|restore| restore.closed.contains(name));
+        if let Some(restore) = restore {
+            self.order_in_words(caller, format!("gives up the restore of `{name}`"), restore.without(name)).await?;
+        }
         tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
         Ok(())
     }

@@ -405,6 +405,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::DiskFull
         | Code::IndexFailed
@@ -477,6 +478,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::RequestsRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::Twin
         | Code::DiskFull

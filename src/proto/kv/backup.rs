@@ -1,5 +1,6 @@
 //! Schedules automatic backups. Nodes start at evenly spaced times to avoid overlap, but none waits for another.
 
+use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,10 +9,21 @@ use crate::base::time::millis;
 /// What the names of all files end with.
 const ENDING: &str = ".backup.gz";
 
+/// A clock that was corrected by less than this causes no extra backup.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
+/// After so long a gap the clock may be wrong, and a backup then lacks the values that only seem expired.
+const SUSPECT_GAP: Duration = Duration::from_secs(30 * 86_400);
+
+/// A backup that this node made of this cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Saved {
+    pub at_ms: u64,
+    pub has_values: bool,
+}
+
 /// When and where a node makes backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
-    /// Where they lie; made where it is missing.
     pub dir: PathBuf,
     /// From one to the next.
     pub every: Duration,
@@ -26,6 +38,25 @@ impl Schedule {
         let every_ms = millis(self.every).max(1);
         let offset_ms = place * every_ms / nodes.max(1);
         newest_ms < now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
+    }
+
+    /// The time of the newest backup. Files from the future do not count: a wrong clock named them, or reads them now.
+    pub fn newest(&self, times: impl Iterator<Item = u64>, now_ms: u64) -> Option<u64> {
+        times.filter(|at_ms| *at_ms <= now_ms + millis(self.every.min(CLOCK_TOLERANCE))).max()
+    }
+
+    /// The times of the backups that `new` pushes out. It never pushes out a later one, and an empty backup pushes out
+    /// only empty ones.
+    #[must_use]
+    pub fn pushed_out(&self, mut saved: Vec<Saved>, new: Saved) -> Vec<u64> {
+        saved.retain(|old| old.at_ms < new.at_ms);
+        let last_ms = saved.iter().map(|old| old.at_ms).max().unwrap_or(new.at_ms);
+        if new.at_ms - last_ms > millis(SUSPECT_GAP) && self.is_too_old(last_ms, new.at_ms) {
+            return Vec::new();
+        }
+        saved.retain(|old| new.has_values || !old.has_values);
+        saved.sort_by_key(|old| Reverse((old.has_values, old.at_ms)));
+        saved.iter().skip(self.keep.saturating_sub(1)).map(|old| old.at_ms).collect()
     }
 
     /// Whether a turn was missed since the last good one. A backup takes its time.
@@ -51,7 +82,7 @@ pub fn time_of(name: &str) -> Option<u64> {
 mod tests {
     use std::time::Duration;
 
-    use super::{Schedule, name_of, time_of};
+    use super::{Saved, Schedule, name_of, time_of};
 
     #[test]
     fn nodes_take_turns_and_each_has_one_in_every_span() {
@@ -72,6 +103,22 @@ mod tests {
         assert!(made.windows(2).all(|pair| pair[1] - pair[0] >= 13), "{made:?}");
         let is_too_old = |minutes| schedule.is_too_old(begin, begin + minutes * MINUTE);
         assert!(!is_too_old(149) && is_too_old(151));
+    }
+
+    #[test]
+    fn neither_an_empty_backup_nor_a_wrong_clock_pushes_out_a_good_one() {
+        const DAY: u64 = 86_400_000;
+        let schedule = Schedule { dir: "/b".into(), every: Duration::from_millis(DAY), keep: 2 };
+        let good = |day| Saved { at_ms: day * DAY, has_values: true };
+        let empty = |day| Saved { at_ms: day * DAY, has_values: false };
+        assert_eq!(schedule.pushed_out(vec![good(10), good(11), good(400)], good(12)), [10 * DAY]);
+        assert_eq!(schedule.pushed_out(vec![good(10), good(11), empty(12), empty(13)], empty(14)), [12 * DAY]);
+        assert_eq!(schedule.pushed_out(vec![good(11), empty(12)], good(13)), [12 * DAY]);
+        for wrong in [good(1), good(400)] {
+            assert!(schedule.pushed_out(vec![good(10), good(11)], wrong).is_empty());
+        }
+        assert_eq!(schedule.newest([10 * DAY, 400 * DAY].into_iter(), 12 * DAY), Some(10 * DAY));
+        assert_eq!(schedule.newest([12 * DAY + 900].into_iter(), 12 * DAY), Some(12 * DAY + 900));
     }
 
     #[test]

@@ -8,9 +8,10 @@ use crate::base::{open_files, program, release, time};
 use crate::node::Node;
 use crate::node::diagnostics::inside::procfs;
 use crate::node::diagnostics::inside::procfs::{Paging, ProcessorLimit, ThreadLimit};
+use crate::proto::control::restore;
 use crate::proto::control::update::Progress;
-use crate::proto::diagnostics::alarm::Finding;
 use crate::proto::diagnostics::alarm::code::Code;
+use crate::proto::diagnostics::alarm::{Finding, Subject};
 
 impl Node {
     pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {
@@ -21,6 +22,7 @@ impl Node {
             self.lacks_processor(),
             self.lacks_its_program(),
             self.lacks_its_backup(),
+            self.interrupted_restore(),
             self.failed_to_update(),
         ];
         lacks.into_iter().flatten().collect()
@@ -74,6 +76,19 @@ impl Node {
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let to_do = "Mend that; it tries again every minute. Until then `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, self.me(), cause, to_do))
+    }
+
+    fn interrupted_restore(&self) -> Option<Finding> {
+        let (state, me) = (self.state(), self.who().node);
+        let (node, closed) = state
+            .unfinished_restores()
+            .filter(|restore| self.0.backups.attempts.is_interrupted(restore, me, &self.sight()))
+            .filter_map(|restore| Some((restore.attempt?.node, restore.closed)))
+            // The others hear of this node's own only through this alarm.
+            .min_by_key(|(node, _)| *node != me)?;
+        let cause = format!("A restore was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
+        let to_do = "Run the same `ringfort restore` command again, on any machine. To give up, remove those buckets.";
+        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, to_do))
     }
 
     fn failed_to_update(&self) -> Option<Finding> {

@@ -14,13 +14,12 @@ use std::io;
 use std::io::{BufRead, BufReader, Read, Write};
 
 use flate2::Compression;
-use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
 use crate::base::checksum::Running;
-use crate::base::codec;
 use crate::base::limits::EXPORTED_LINE_BYTES_MAX;
+use crate::base::{codec, compressed};
 use crate::proto::control::members::LayoutCommit;
 use crate::proto::control::{Token, User};
 use crate::proto::kv::bucket::Definition;
@@ -29,6 +28,8 @@ use crate::proto::tasks::state::Task;
 
 /// The only format so far.
 pub const FORMAT: u32 = 1;
+
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// What a file says of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,18 +162,28 @@ pub enum Line<'l> {
 }
 
 /// Reads a backup and checks it on the way.
-pub struct Reader<R> {
-    from: BufReader<MultiGzDecoder<R>>,
+pub struct Reader<'r> {
+    from: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
     lines: u64,
     sum: Running,
 }
 
-impl<R: Read> Reader<R> {
-    /// From its first byte.
-    pub fn new(from: R) -> Self {
-        let from = BufReader::new(MultiGzDecoder::new(from));
-        Self { from, line: Vec::new(), lines: 0, sum: Running::default() }
+fn damaged(error: io::Error) -> String {
+    let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
+    if is_cut { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
+}
+
+impl<'r> Reader<'r> {
+    /// Reads a backup as it was written, or one that was unpacked or compressed again on the way.
+    ///
+    /// # Errors
+    /// One sentence: what is wrong with the file.
+    pub fn open(from: impl Read + 'r) -> Result<Self, String> {
+        let plain = compressed::unpacked(from).map_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
+        })?;
+        Ok(Self { from: BufReader::new(plain), line: Vec::new(), lines: 0, sum: Running::default() })
     }
 
     /// The number of the line that was read last, from 1.
@@ -186,16 +197,19 @@ impl<R: Read> Reader<R> {
     /// One sentence: what is wrong with the file.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
-        let damaged = |error: io::Error| {
-            let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
-            if is_cut { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
-        };
         let most = EXPORTED_LINE_BYTES_MAX as u64;
         (&mut self.from).take(most).read_until(b'\n', &mut self.line).map_err(damaged)?;
         if self.line.last() != Some(&b'\n') {
             let is_long = self.line.len() as u64 == most;
             let what = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
             return Err(what.to_owned());
+        }
+        // An unpacked backup may have crossed a Windows machine as text. JSON has no other place for these bytes.
+        if self.line.ends_with(b"\r\n") {
+            self.line.remove(self.line.len() - 2);
+        }
+        if self.lines == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
+            self.line.drain(..BYTE_ORDER_MARK.len());
         }
         let before = (self.lines, self.sum.clone());
         self.lines += 1;

@@ -15,9 +15,11 @@ use crate::base::limits::BACKUP_TICK;
 use crate::base::time;
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
-use crate::node::kv::backup::BackupFile;
+use crate::node::kv::backup::claim::Attempts;
+use crate::node::kv::backup::{BackupFile, files};
 use crate::node::kv::export::Pieces;
 use crate::node::{Node, worker};
+use crate::proto::control::Command;
 use crate::proto::kv::backup;
 use crate::proto::kv::backup::Schedule;
 
@@ -31,40 +33,27 @@ pub struct Backups {
     schedule: Option<Schedule>,
     /// Why the last one was not made.
     failed: Mutex<Option<String>>,
-    /// When the last good one was begun; before there is one, when this node started.
+    /// When this node last owed no backup, by the steady clock.
     good_ms: AtomicU64,
+    pub(in crate::node) attempts: Attempts,
 }
 
 impl Backups {
     /// By this schedule; none: only when somebody asks for one.
     #[must_use]
     pub fn new(schedule: Option<Schedule>) -> Self {
-        Self { schedule, failed: Mutex::default(), good_ms: AtomicU64::new(time::wall_ms()) }
+        Self {
+            schedule,
+            failed: Mutex::default(),
+            good_ms: AtomicU64::new(time::steady_ms().0),
+            attempts: Attempts::default(),
+        }
     }
 }
 
 fn is_of_the_disk(error: &NodeError) -> bool {
     // What broke the stream of a backup off comes as "other".
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
-}
-
-/// All files that lie in a directory, the newest first, with their times.
-fn files_in(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
-    let mut files = Vec::new();
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if let Some(at_ms) = backup::time_of(&name) {
-            let bytes = entry.metadata()?.len();
-            files.push((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }));
-        }
-    }
-    files.sort_by(|(a, _), (b, _)| b.cmp(a));
-    Ok(files)
 }
 
 impl Node {
@@ -74,7 +63,8 @@ impl Node {
     /// Where the directory cannot be read.
     pub async fn backups(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
         let Some(schedule) = self.0.backups.schedule.clone() else { return Ok(None) };
-        let read = move || files_in(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
+        let read =
+            move || files::list(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
         let files = worker::block("listing backups", read).await?;
         Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
     }
@@ -83,7 +73,7 @@ impl Node {
     ///
     /// # Errors
     /// Where there is none of this name.
-    pub async fn read_backup(&self, name: &str) -> Result<Pieces, NodeError> {
+    pub async fn read_backup(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
         let schedule = self.0.backups.schedule.clone().ok_or_else(missing)?;
         // Only what the list has: no name leads anywhere else.
@@ -91,6 +81,12 @@ impl Node {
         let path = schedule.dir.join(name);
         let opened = worker::block("opening a backup", move || Ok(known.then(|| File::open(path).ok()).flatten()));
         let mut file = opened.await?.ok_or_else(missing)?;
+        // Without a majority the audit takes no entry, but that is when a backup is needed most.
+        if self.0.consensus.catch_up().await.is_ok() {
+            self.order_in_words(caller, format!("downloads the backup `{name}`"), Command::Note).await?;
+        } else {
+            tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
+        }
         let (to, pieces) = mpsc::channel(1);
         worker::feed("reading a backup", to.clone(), async move {
             loop {
@@ -119,10 +115,9 @@ impl Node {
     /// Makes them when they are due, until the node stops.
     pub async fn keep_backups(self) {
         let Some(schedule) = self.0.backups.schedule.clone() else { return self.drained().await };
-        let began_ms = time::wall_ms();
         let mut tries = 0;
         while !self.is_draining() {
-            let failed = self.back_up_if_due(&schedule, began_ms).await.err();
+            let failed = self.back_up_if_due(&schedule).await.err();
             tries = if failed.is_some() { tries + 1 } else { 0 };
             // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
             let failed = failed.filter(|error| tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
@@ -139,36 +134,38 @@ impl Node {
 
     /// Why this node has no good backup of late, where it should have one.
     pub(in crate::node) fn lacks_backup(&self) -> Option<(PathBuf, String)> {
-        let Backups { schedule, failed, good_ms } = &self.0.backups;
+        let Backups { schedule, failed, good_ms, .. } = &self.0.backups;
         let schedule = schedule.as_ref()?;
         let failed = failed.lock().clone();
-        let good_ms = good_ms.load(Ordering::Relaxed);
-        let too_old = || format!("the last good one is of {}", time::rfc3339(good_ms));
-        let why = failed.or_else(|| schedule.is_too_old(good_ms, time::wall_ms()).then(too_old))?;
+        let (good_ms, now_ms) = (good_ms.load(Ordering::Relaxed), time::steady_ms().0);
+        let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
+        let why = failed.or_else(|| schedule.is_too_old(good_ms, now_ms).then(too_old))?;
         Some((schedule.dir.clone(), why))
     }
 
-    async fn back_up_if_due(&self, schedule: &Schedule, began_ms: u64) -> Result<(), NodeError> {
+    async fn back_up_if_due(&self, schedule: &Schedule) -> Result<(), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let state = self.state();
-        let me = self.who().node;
-        let place = state.members.keys().take_while(|node| **node != me).count() as u64;
-        let begins = format!("ringfort-{}-", self.who().name);
-        let looked = schedule.clone();
-        let files = worker::block(KEEPING, move || files_in(&looked.dir).map_err(failed)).await?;
-        let mine: Vec<_> = files.into_iter().filter(|(_, kept)| kept.name.starts_with(&begins)).collect();
-        if let Some((at_ms, _)) = mine.first() {
-            self.0.backups.good_ms.fetch_max(*at_ms, Ordering::Relaxed);
+        let (state, who) = (self.state(), self.who().clone());
+        let (dir, owner) = (schedule.dir.clone(), who.clone());
+        let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
+        let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
+        let (now_ms, (steady_ms, lived_ms)) = (time::wall_ms(), time::steady_ms());
+        // This cluster may wait for its restore. The newest file must then stay the one to restore.
+        let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
+        if state.is_being_restored() || (is_empty && count > own.len()) {
+            self.0.backups.good_ms.store(steady_ms, Ordering::Relaxed);
+            return Ok(());
         }
-        let now_ms = time::wall_ms();
-        // The first of them begins at once, and the others do not begin beside it.
-        let newest_ms = mine.first().map_or(if place == 0 { 0 } else { began_ms }, |(at_ms, _)| *at_ms);
+        // The first node begins at once, and the others wait for their turns.
+        let place = state.members.keys().take_while(|node| **node != who.node).count() as u64;
+        let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(lived_ms) };
+        let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
         if !schedule.is_due(newest_ms, now_ms, (place, state.members.len() as u64)) {
             return Ok(());
         }
-        let name = backup::name_of(&self.who().name, now_ms);
+        let name = backup::name_of(&who.name, now_ms);
         // Always the same one, so that tries that fail do not fill the disk.
-        let part = schedule.dir.join(format!("{begins}next.part"));
+        let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
         let file = match self.write_backup(&schedule.dir, &part).await {
             Ok(file) => file,
             Err(error) => {
@@ -177,14 +174,12 @@ impl Node {
                 return Err(error);
             }
         };
-        let (whole, too_old) = (schedule.dir.join(&name), mine.into_iter().skip(schedule.keep.saturating_sub(1)));
-        let too_old: Vec<_> = too_old.map(|(_, kept)| schedule.dir.join(kept.name)).collect();
+        let schedule = schedule.clone();
         worker::block(KEEPING, move || {
-            file.sync_all().and_then(|()| fs::rename(part, whole)).map_err(failed)?;
-            too_old.iter().try_for_each(fs::remove_file).map_err(failed)
+            file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, now_ms)).map_err(failed)
         })
         .await?;
-        self.0.backups.good_ms.fetch_max(now_ms, Ordering::Relaxed);
+        self.0.backups.good_ms.store(steady_ms, Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }

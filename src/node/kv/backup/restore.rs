@@ -1,9 +1,9 @@
 //! Restores: a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
-//! anything is changed, and nothing that is there is replaced.
+//! anything is changed, and nothing that is there is replaced. Clients get 503 until all values are back.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Seek;
+use std::sync::Arc;
 
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -12,14 +12,17 @@ use crate::base::time;
 use crate::node::access::Caller;
 use crate::node::error::NodeError;
 use crate::node::kv::admission::Permit;
+use crate::node::kv::backup::claim::Claim;
 use crate::node::kv::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::node::kv::backup::refused;
 use crate::node::kv::import;
 use crate::node::kv::import::row_write::ExistingRow;
 use crate::node::kv::import::storing::{Progress, Storing};
 use crate::node::kv::import::{ImportProgress, ImportReport, exported};
 use crate::node::{Node, worker};
 use crate::proto::control::members::Change;
-use crate::proto::control::{Bucket, Command};
+use crate::proto::control::{Bucket, Command, Refused, restore};
+use crate::proto::kv::key::check_bucket_name;
 
 /// What is wanted of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,6 +57,7 @@ pub struct Restore {
     options: RestoreOptions,
     contents: Contents,
     place: Permit,
+    claim: Claim,
 }
 
 /// What is in a backup.
@@ -66,13 +70,21 @@ struct Contents {
     rows: u64,
 }
 
-fn refused(what: impl std::fmt::Display) -> NodeError {
-    NodeError::Unsuitable(format!("{what}; nothing was changed"))
-}
-
 impl RestoreOptions {
+    fn check(&self) -> Result<(), NodeError> {
+        let Some(called) = &self.called else { return Ok(()) };
+        if self.bucket.is_none() {
+            return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
+        }
+        if restore::is_marker(called) {
+            return Err(refused("this name is reserved for restores"));
+        }
+        check_bucket_name(called).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))
+    }
+
     fn wants(&self, bucket: &str) -> bool {
-        self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+        // Release 0.2.0 saves the record of an unfinished restore like any bucket.
+        !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
     /// What a bucket is called here.
@@ -82,10 +94,20 @@ impl RestoreOptions {
 }
 
 impl Contents {
+    fn made(&self) -> String {
+        self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
+    }
+
+    /// The buckets that are wanted, under their names here.
+    fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
+        let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
+        wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
+    }
+
     /// Reads a file to its last line.
     fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
         file.rewind().map_err(refused)?;
-        let (mut reader, mut contents, mut is_wanted) = (Reader::new(file), Self::default(), false);
+        let (mut reader, mut contents, mut is_wanted) = (Reader::open(file).map_err(refused)?, Self::default(), false);
         let now_ms = time::wall_ms();
         loop {
             let number = reader.number() + 1;
@@ -118,7 +140,7 @@ impl Contents {
 }
 
 impl Node {
-    /// Takes a backup in and checks it.
+    /// Takes a backup in, checks it, and closes its buckets.
     ///
     /// # Errors
     /// [`NodeError`]: nothing was changed.
@@ -128,85 +150,78 @@ impl Node {
         options: RestoreOptions,
         body: import::Pieces,
     ) -> Result<Restore, NodeError> {
+        options.check()?;
         drop(self.long_job()?);
-        let file = self.take_in(body).await?;
+        let file = self.take_in(body).await;
+        self.recheck(caller)?;
+        let file = file?;
         let place = self.long_job()?;
         let wanted = options.clone();
         let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
         let (file, contents) = read.await?;
-        self.check_room_for(&options, &contents)?;
-        Ok(Restore { node: self.clone(), caller: caller.clone(), file, options, contents, place })
-    }
-
-    /// Refuses what would mix with what is here.
-    fn check_room_for(&self, options: &RestoreOptions, contents: &Contents) -> Result<(), NodeError> {
-        let names = |names: Vec<&str>| names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
-        let saved: Vec<&str> = contents.buckets.iter().map(|bucket| bucket.name.as_str()).collect();
-        let here = self.state();
-        match &options.bucket {
-            None if here.user_buckets().next().is_some() => {
-                let here = names(here.user_buckets().map(|(name, _)| name.as_str()).collect());
-                let instead = "restore one bucket (`--bucket`), or all of it into a new cluster";
-                Err(refused(format!("this cluster has buckets already: {here}; {instead}")))
-            }
-            Some(bucket) if !saved.contains(&bucket.as_str()) => {
-                Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {}", names(saved))))
-            }
-            Some(bucket) if here.buckets.contains_key(&options.name_of(bucket)) => {
-                let name = options.name_of(bucket);
-                Err(refused(format!("there is a bucket `{name}` already; restore it under another name (`--as`)")))
-            }
-            None | Some(_) => Ok(()),
+        let wanted = contents.wanted(&options);
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()) {
+            let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
+            return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
+        let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
+        let what = format!("restores a backup of {}", contents.made());
+        let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
+        Ok(Restore { node: self.clone(), caller: caller.clone(), file, options, contents, place, claim })
     }
 }
 
 impl Restore {
-    /// Puts everything in place. Returns when all of it is on disk. Whoever hears no more of it ends it.
+    /// Puts everything in place, and returns when it is on disk. It stops when the receiver of `to` is gone.
     ///
     /// # Errors
-    /// [`NodeError`]: a part of it is there.
+    /// [`NodeError::RestoreStopped`]: the buckets stay closed.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let Self { node, caller, file, options, mut contents, place } = self;
-        let tasks = if options.bucket.is_none() { std::mem::take(&mut contents.access.tasks) } else { BTreeMap::new() };
-        let made = contents.head.as_ref().map(|head| head.at.clone()).unwrap_or_default();
-        let mut report = RestoreReport { made: made.clone(), ..RestoreReport::default() };
-        node.order_in_words(&caller, format!("restores a backup of {made}"), Command::Note).await?;
-        if options.bucket.is_none() {
-            node.restore_access(&caller, contents.access, &mut report).await?;
+        self.fill(to).await.map_err(|error| {
+            // The line of a row means nothing to the reader of a restore.
+            let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
+            NodeError::RestoreStopped(error)
+        })
+    }
+
+    async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
+        let Self { node, caller, file, options, mut contents, place, claim } = self;
+        let (heads, is_whole) = (contents.wanted(&options), options.bucket.is_none());
+        let names = heads.iter().map(|head| head.name.clone()).collect();
+        let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
+        let tasks = std::mem::take(&mut contents.access.tasks);
+        // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
+        // buckets that are half full.
+        let mut access = is_whole.then_some(contents.access);
+        if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
+            node.restore_access(&caller, access, &mut report).await?;
         }
-        let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns } in
-            contents.buckets.into_iter().filter(|it| options.wants(&it.name))
-        {
-            let name = options.name_of(&name);
-            node.order(&caller, Command::PutBucket { name: name.clone(), definition }).await?;
-            if !columns.is_empty() {
-                node.order(&caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+        let buckets = claim.create(heads).await?;
+        let (claim, progress) = (Arc::new(claim), Progress::new(to, contents.rows));
+        let stored = worker::block("restoring a backup", {
+            // The attempt lasts as long as this thread, also when the request is gone.
+            let (node, claim, buckets) = (node.clone(), Arc::clone(&claim), buckets.clone());
+            move || {
+                let _place = place;
+                store(&node, &claim, &file, &options, buckets, progress)
             }
-            buckets.push(node.view_with(&name).await?.named(&name)?.clone());
-            report.buckets.push(name);
-        }
-        let progress = Progress::new(to, contents.rows);
-        let storing = node.clone();
-        let stored = worker::block("restoring a backup", move || {
-            let _place = place;
-            store(&storing, &file, &options, buckets, progress)
         });
         let stored = stored.await?;
         (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
-        // Last, so that no job runs on half of the data.
-        for (name, task) in tasks {
+        if let Some(access) = access {
+            node.restore_access(&caller, access, &mut report).await?;
+        }
+        // After the values, so that jobs do not fail for as long as the restore takes.
+        for (name, task) in if is_whole { tasks } else { Default::default() } {
             if node.state().tasks.all.contains_key(&name) {
                 report.kept.push(format!("task {name}"));
             }
             node.restore_task(&caller, &name, &task).await?;
         }
+        claim.open(&buckets).await?;
         Ok(report)
     }
-}
 
-impl Restore {
     /// The same where nobody wants to hear of it on the way.
     ///
     /// # Errors
@@ -228,20 +243,25 @@ impl Node {
     ) -> Result<(), NodeError> {
         let here = self.state();
         for (name, user) in access.users {
-            if here.users.contains_key(&name) {
-                report.kept.push(format!("user {name}"));
-                continue;
+            match here.users.get(&name) {
+                // An earlier attempt has brought it back.
+                Some(known) if *known == user => report.users += 1,
+                Some(_) => report.kept.push(format!("user {name}")),
+                None => {
+                    self.order(caller, Command::PutUser { name, user }).await?;
+                    report.users += 1;
+                }
             }
-            self.order(caller, Command::PutUser { name, user }).await?;
-            report.users += 1;
         }
         for token in access.tokens {
-            if here.tokens.values().any(|known| known.name == token.name) {
-                report.kept.push(format!("token {}", token.name));
-                continue;
+            match here.tokens.values().find(|known| known.name == token.name) {
+                Some(known) if *known == token => report.tokens += 1,
+                Some(_) => report.kept.push(format!("token {}", token.name)),
+                None => {
+                    self.order(caller, Command::AddToken(token)).await?;
+                    report.tokens += 1;
+                }
             }
-            self.order(caller, Command::AddToken(token)).await?;
-            report.tokens += 1;
         }
         if here.layout_commit != access.layout_commit {
             self.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
@@ -253,30 +273,32 @@ impl Node {
 /// The second reading: values into their buckets, which come in the order of the file.
 fn store(
     node: &Node,
+    claim: &Claim,
     mut file: &File,
     options: &RestoreOptions,
-    buckets: Vec<Bucket>,
+    mut buckets: Vec<Bucket>,
     progress: Progress,
 ) -> Result<ImportReport, NodeError> {
     file.rewind().map_err(refused)?;
-    let mut buckets = buckets.into_iter();
-    let Some(first) = buckets.next() else { return Ok(ImportReport::default()) };
-    let mut next = Some(first.clone());
-    let mut storing = Storing::new(node.clone(), first, ExistingRow::Replace, ImportReport::default(), progress);
-    let (mut reader, mut is_wanted) = (Reader::new(file), false);
+    // Each value has its own lifetime. One that is older than its bucket's `ttl` has none, and gets none.
+    buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
+    let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
+    let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+    let mut storing = Storing::new(node.clone(), first, existing, ImportReport::default(), progress);
+    let (mut reader, mut buckets, mut current) = (Reader::open(file).map_err(refused)?, buckets.iter(), None);
     while let Some(line) = reader.next_line().map_err(refused)? {
         match line {
-            Line::Value(text) if is_wanted => {
+            Line::Value(text) => {
+                let Some(bucket) = current else { continue };
+                claim.check_exists(bucket)?;
                 let (entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
                 storing.entry(0, entry, &String::new)?;
             }
-            Line::Value(_) => {}
             Line::Part(part) => {
-                if let Part::Bucket(head) = *part {
-                    is_wanted = options.wants(&head.name);
-                    if is_wanted && let Some(bucket) = next.take().or_else(|| buckets.next()) {
-                        storing.turn_to(bucket)?;
-                    }
+                let Part::Bucket(head) = *part else { continue };
+                current = if options.wants(&head.name) { buckets.next() } else { None };
+                if let Some(bucket) = current {
+                    storing.turn_to(bucket.clone())?;
                 }
             }
         }

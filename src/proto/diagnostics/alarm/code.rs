@@ -23,6 +23,8 @@ pub enum Code {
     NoQuorum,
     /// The control plane has no majority.
     NoControl,
+    /// A restore was interrupted, and its buckets are closed.
+    RestoreUnfinished,
     /// A node fails at every start.
     CrashLoop,
     /// A node fell silent without a word.
@@ -83,7 +85,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 37] = [
+pub const CODES: [Code; 38] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -92,6 +94,7 @@ pub const CODES: [Code; 37] = [
     Code::IndexFailed,
     Code::NoQuorum,
     Code::NoControl,
+    Code::RestoreUnfinished,
     Code::CrashLoop,
     Code::MemberVanished,
     Code::MemberDown,
@@ -312,6 +315,7 @@ impl Code {
             }
             Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
             // Counted now and then: a storm is over when there was none for a minute.
             Self::LogDropped => warning(27, "log_dropped", "drops lines of its log")

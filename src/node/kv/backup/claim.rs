@@ -1,0 +1,172 @@
+//! Closes the buckets of a restore for one attempt, and opens them at its end. `proto::control::restore` has the rules.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::base::id::NodeId;
+use crate::base::time;
+use crate::node::Node;
+use crate::node::access::Caller;
+use crate::node::cluster::members::Sight;
+use crate::node::cluster::view::draw;
+use crate::node::error::NodeError;
+use crate::node::kv::backup::format::BucketHead;
+use crate::node::kv::backup::refused;
+use crate::proto::cluster::member::view::Status;
+use crate::proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
+use crate::proto::control::{Applied, Bucket, Command};
+use crate::proto::diagnostics::alarm::code::Code;
+use crate::proto::kv::bucket::Definition;
+
+/// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
+const TAKEOVER_POLL: Duration = Duration::from_millis(100);
+
+/// The numbers of the attempts that run in this process.
+#[derive(Debug, Clone, Default)]
+pub struct Attempts(Arc<Mutex<BTreeSet<u64>>>);
+
+impl Attempts {
+    /// Whether nobody works on a restore any more, as the node `me` sees it.
+    pub fn is_interrupted(&self, restore: &Unfinished, me: NodeId, sight: &Sight) -> bool {
+        let Some(Attempt { node, number }) = restore.attempt else { return true };
+        if node == me {
+            return !self.0.lock().contains(&number);
+        }
+        let runner = sight.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
+        runner.is_none_or(|peer| {
+            peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
+        })
+    }
+}
+
+/// The right to fill some buckets. If it is dropped before [`Claim::open`], they stay closed and an alarm is raised.
+pub(super) struct Claim {
+    node: Node,
+    caller: Caller,
+    attempt: Attempt,
+    /// None: see [`Start::Unrecorded`].
+    marker: Option<String>,
+    /// Buckets that an earlier attempt may have filled in part.
+    leftovers: BTreeSet<String>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.node.0.backups.attempts.0.lock().remove(&self.attempt.number);
+    }
+}
+
+impl Claim {
+    /// Closes the buckets `targets`. `what` is the entry for the audit.
+    pub(super) async fn take(
+        node: &Node,
+        caller: &Caller,
+        what: String,
+        marker: String,
+        mut targets: BTreeSet<String>,
+    ) -> Result<Self, NodeError> {
+        let start = plan(node, &marker, &targets).await?;
+        let attempt = Attempt { node: node.who().node, number: draw() };
+        node.0.backups.attempts.0.lock().insert(attempt.number);
+        let mut claim =
+            Self { node: node.clone(), caller: caller.clone(), attempt, marker: None, leftovers: BTreeSet::new() };
+        match start {
+            Start::Unrecorded => return node.order_in_words(caller, what, Command::Note).await.map(|_| claim),
+            Start::Again(earlier) => claim.leftovers = earlier.closed,
+            Start::New => {
+                let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
+                if node.order_in_words(caller, "prepares a restore".to_owned(), create).await? != Applied::Made {
+                    return Err(refused("the same restore has just been started elsewhere"));
+                }
+            }
+        }
+        targets.extend(claim.leftovers.iter().cloned());
+        let record = Unfinished { marker: marker.clone(), attempt: Some(attempt), closed: targets };
+        node.order_in_words(caller, what, record.save()).await?;
+        // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
+        node.0.consensus.catch_up().await?;
+        let state = node.state();
+        if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
+            let undo = Unfinished { closed: claim.leftovers.clone(), ..record.clone() }.without(name);
+            node.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
+            return Err(refused(Obstacle::Taken(name.clone())));
+        }
+        claim.marker = Some(marker);
+        Ok(claim)
+    }
+
+    /// Whether clients are kept out of the buckets.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.marker.is_some()
+    }
+
+    /// Creates the buckets empty. Each gets a new number, so no late row of an earlier attempt reaches it.
+    pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
+        let Self { node, caller, .. } = self;
+        for name in &self.leftovers {
+            self.check(Some(name)).await?;
+            if let Ok(partial) = node.bucket_here(name) {
+                node.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
+                node.0.store.progress().purge(partial.id);
+            }
+        }
+        let mut buckets = Vec::new();
+        for BucketHead { name, definition, columns } in heads {
+            self.check(Some(&name)).await?;
+            node.order(caller, Command::PutBucket { name: name.clone(), definition }).await?;
+            if !columns.is_empty() {
+                node.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+            }
+            buckets.push(node.bucket_view(&name).await?);
+        }
+        Ok(buckets)
+    }
+
+    /// Ends the restore, and lets clients into the buckets that it has filled.
+    pub(super) async fn open(&self, filled: &[Bucket]) -> Result<(), NodeError> {
+        self.check(None).await?;
+        filled.iter().try_for_each(|bucket| self.check_exists(bucket))?;
+        let Some(name) = self.marker.clone() else { return Ok(()) };
+        let what = "finishes the restore".to_owned();
+        self.node.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
+    }
+
+    pub(super) fn check_exists(&self, bucket: &Bucket) -> Result<(), NodeError> {
+        self.node.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
+    }
+
+    /// Fails unless this is still the latest attempt, and `bucket` is still closed.
+    async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+        let Some(marker) = &self.marker else { return Ok(()) };
+        self.node.0.consensus.catch_up().await?;
+        let holds = self.node.state().unfinished_restore(marker).is_some_and(|record| {
+            record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
+        });
+        if holds { Ok(()) } else { Err(superseded()) }
+    }
+}
+
+fn superseded() -> NodeError {
+    NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
+}
+
+/// Plans by the leader's state, once no earlier attempt runs.
+async fn plan(node: &Node, marker: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+    let deadline = time::mono() + TAKEOVER_WAIT;
+    loop {
+        node.0.consensus.catch_up().await?;
+        let start = node.state().plan_restore(marker, targets).map_err(refused)?;
+        let Start::Again(earlier) = &start else { return Ok(start) };
+        if node.0.backups.attempts.is_interrupted(earlier, node.who().node, &node.sight()) {
+            return Ok(start);
+        }
+        if time::mono() >= deadline {
+            return Err(refused("the same restore is still running; wait for it to finish"));
+        }
+        tokio::time::sleep(TAKEOVER_POLL).await;
+    }
+}
