@@ -230,6 +230,16 @@ impl Drop for Output {
     }
 }
 
+/// Writes a file, and creates the directories above it.
+///
+/// # Errors
+/// As [`write`].
+pub fn write_with_directories(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    check_directories(path)?;
+    fs::create_dir_all(directory_of(path))?;
+    write(path, bytes, Privacy::Public)
+}
+
 /// Keeps a secret out of a file that everybody can read.
 fn restrict(file: &File, privacy: Privacy) -> io::Result<()> {
     let is_open = privacy == Privacy::Secret && file.metadata()?.mode() & 0o004 != 0;
@@ -255,10 +265,20 @@ fn is_kernel_link(path: &Path) -> bool {
     descriptor(path).is_some() || (path.starts_with("/proc") && directory_of(path).ends_with("fd"))
 }
 
+/// For root, applies the rule of [`follow_links`] to the directories above a file too.
+fn check_directories(path: &Path) -> io::Result<()> {
+    // The kernel can resolve a link that `is_dir`, so the recursion ends.
+    match path.ancestors().skip(1).find(|above| above.is_symlink() && above.is_dir()) {
+        Some(link) if rustix::process::geteuid().is_root() => follow_links(link).map(drop),
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// The file that a chain of symbolic links ends at. It need not exist.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     let (mut path, mut strangers) = (path.to_owned(), Vec::new());
     for _ in 0..LINKS_MAX {
+        check_directories(&path)?;
         let link = fs::symlink_metadata(&path).ok().filter(Metadata::is_symlink);
         let Some(link) = link.filter(|_| !is_stdout(&path) && !is_kernel_link(&path)) else {
             // Otherwise the service's user could plant a link and have root overwrite any file.
@@ -271,7 +291,8 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
             return Ok(path);
         };
         strangers.extend(Some(link.uid()).filter(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)));
-        path = directory_of(&path).join(fs::read_link(&path)?);
+        // Without a final slash, which would hide that the target is a link too.
+        path = directory_of(&path).join(fs::read_link(&path)?).components().collect();
     }
     Err(Errno::LOOP.into())
 }

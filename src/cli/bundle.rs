@@ -272,8 +272,7 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     let to = output.map_or_else(|| directory_for(path), Path::to_owned);
     for (name, bytes) in files.into_iter().filter(|_| zip.is_some() || to != *path) {
         let file = to.join(name);
-        let made = file.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&file, bytes));
-        made.map_err(|error| Failure::io(file.display(), &error))?;
+        user_file::write_with_directories(&file, &bytes).map_err(|error| Failure::io(file.display(), &error))?;
     }
     show(&to.join("report.html"));
     Ok(())

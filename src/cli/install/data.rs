@@ -11,6 +11,7 @@ use std::{fs, io};
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, openat};
 use rustix::io::Errno;
 
+use crate::cli::output;
 use crate::config;
 
 /// Makes the data directory, stores the join token there, and gives everything to the service's user and group.
@@ -62,6 +63,12 @@ fn give(parent: BorrowedFd<'_>, name: &CStr, user: Uid, group: Gid) -> io::Resul
         }
     } else if about.st_nlink > 1 {
         // Its other name may be anywhere.
+        if about.st_uid != user.as_raw() {
+            output::note(format_args!(
+                "{name:?} in the data directory has several hard links and keeps its owner; if the service needs it, \
+                 remove the other links and install again"
+            ));
+        }
         return Ok(());
     }
     if (about.st_uid, about.st_gid) != (user.as_raw(), group.as_raw()) {

@@ -66,6 +66,8 @@ async fn a_file_in_a_closed_directory_is_written_in_place_and_a_planted_link_is_
         if test "$EUID" = 0; then
             ln -s in.csv planted; chown -h 65534 planted
             fails "another user's link" r backup planted; grep south in.csv
+            mkdir guarded; ln -s guarded way; chown -h 12345 way
+            fails "another user's link" r backup way/file; test ! -e guarded/file
         fi
         "#,
     )
