@@ -97,6 +97,21 @@ async fn an_interrupted_restore_outlasts_a_restart_and_ends_when_its_bucket_is_r
     assert_eq!(ask(&owner, "GET", LAST, "").await.problem(), (404, "no_such_bucket".into()));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_restore_stops_when_its_token_is_removed() {
+    let (file, _) = backup().await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("new")).await;
+    let (owner, admin) = (node.owner(), node.client("leaked", &["admin"]).await);
+    let remove = async {
+        eventually("the restore", async || (ask(&owner, "GET", LAST, "").await.status == 503).then_some(())).await;
+        assert_eq!(ask(&owner, "DELETE", "/v1/tokens/leaked", "").await.status, 204);
+    };
+    let (report, ()) = tokio::join!(ask(&admin, "POST", "/v1/restore", file), remove);
+    assert_eq!(report.status, 403, "{report:?}");
+    assert_eq!(ask(&owner, "GET", "/v1/tasks/nightly", "").await.status, 404);
+}
+
 fn unpacked(file: &[u8]) -> String {
     let mut text = String::new();
     flate2::read::GzDecoder::new(file).read_to_string(&mut text).unwrap();

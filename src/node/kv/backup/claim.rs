@@ -70,6 +70,7 @@ impl Claim {
         mut targets: BTreeSet<String>,
     ) -> Result<Self, NodeError> {
         let start = plan(node, &marker, &targets).await?;
+        node.recheck(caller)?;
         let attempt = Attempt { node: node.who().node, number: draw() };
         node.0.backups.attempts.0.lock().insert(attempt.number);
         let mut claim =
@@ -129,18 +130,21 @@ impl Claim {
     /// Ends the restore, and lets clients into the buckets that it has filled.
     pub(super) async fn open(&self, filled: &[Bucket]) -> Result<(), NodeError> {
         self.check(None).await?;
-        filled.iter().try_for_each(|bucket| self.check_exists(bucket))?;
+        filled.iter().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
         let what = "finishes the restore".to_owned();
         self.node.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
     }
 
-    pub(super) fn check_exists(&self, bucket: &Bucket) -> Result<(), NodeError> {
+    /// Fails when the bucket is gone, or the caller has lost its access.
+    pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
+        self.node.recheck(&self.caller)?;
         self.node.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
     }
 
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
     async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+        self.node.recheck(&self.caller)?;
         let Some(marker) = &self.marker else { return Ok(()) };
         self.node.0.consensus.catch_up().await?;
         let holds = self.node.state().unfinished_restore(marker).is_some_and(|record| {

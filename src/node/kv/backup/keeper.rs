@@ -150,9 +150,13 @@ impl Node {
         let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
         let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
         let (now_ms, (steady_ms, lived_ms)) = (time::wall_ms(), time::steady_ms());
+        // No file is made, and it counts as overdue: other buckets may take writes meanwhile.
+        if state.is_being_restored() {
+            return Ok(());
+        }
         // This cluster may wait for its restore. The newest file must then stay the one to restore.
         let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
-        if state.is_being_restored() || (is_empty && count > own.len()) {
+        if is_empty && count > own.len() {
             self.0.backups.good_ms.store(steady_ms, Ordering::Relaxed);
             return Ok(());
         }

@@ -216,6 +216,7 @@ impl Restore {
             if node.state().tasks.all.contains_key(&name) {
                 report.kept.push(format!("task {name}"));
             }
+            node.recheck(&caller)?;
             node.restore_task(&caller, &name, &task).await?;
         }
         claim.open(&buckets).await?;
@@ -243,6 +244,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         let here = self.state();
         for (name, user) in access.users {
+            self.recheck(caller)?;
             match here.users.get(&name) {
                 // An earlier attempt has brought it back.
                 Some(known) if *known == user => report.users += 1,
@@ -254,6 +256,7 @@ impl Node {
             }
         }
         for token in access.tokens {
+            self.recheck(caller)?;
             match here.tokens.values().find(|known| known.name == token.name) {
                 Some(known) if *known == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
@@ -290,7 +293,7 @@ fn store(
         match line {
             Line::Value(text) => {
                 let Some(bucket) = current else { continue };
-                claim.check_exists(bucket)?;
+                claim.check_writable(bucket)?;
                 let (entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
                 storing.entry(0, entry, &String::new)?;
             }
