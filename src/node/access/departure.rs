@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::base::time;
 use crate::node::error::NodeError;
 use crate::node::{Node, worker};
 use crate::proto::control::members::MemberState;
@@ -15,6 +16,9 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// key only after this long without a control group.
 const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
 
+/// Contact with a leader can outlast a real removal by a moment. Contact this long after a peer's claim refutes it.
+const REFUTED_AFTER: Duration = Duration::from_secs(5);
+
 /// Why this node is no longer a member, if an earlier run recorded that.
 #[must_use]
 pub fn remembered(data: &Path) -> OnceLock<String> {
@@ -24,8 +28,13 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
 /// Runs until the node stops.
 pub async fn watch(node: Node) {
     let (mut moved, mut warned) = (node.moved(), false);
+    let mut claimed_at = None;
+    let mut is_refuted = false;
     loop {
-        if let Some(reason) = confirmed_reason(&node) {
+        if node.0.cast_out.get().is_some() {
+            is_refuted |= refutes(node.0.consensus.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
+        }
+        if let Some(reason) = confirmed_reason(&node, is_refuted) {
             match mark(&node, node.0.cast_out.get_or_init(|| reason).clone()).await {
                 Ok(()) => break,
                 Err(_) if warned => {}
@@ -48,13 +57,17 @@ pub async fn watch(node: Node) {
     node.drained().await;
 }
 
-fn confirmed_reason(node: &Node) -> Option<String> {
+fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
+    contact_age.is_some_and(|age| age + REFUTED_AFTER <= claim_age)
+}
+
+fn confirmed_reason(node: &Node, is_refuted: bool) -> Option<String> {
     let state = node.state();
     let me = state.members.get(&node.who().node);
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
-    let claim = node.0.cast_out.get()?;
+    let claim = node.0.cast_out.get().filter(|_| !is_refuted)?;
     let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
     (expected || node.control_age().is_some_and(|age| age >= WITHOUT_CONTROL_MIN)).then(|| claim.clone())
 }
@@ -62,4 +75,18 @@ fn confirmed_reason(node: &Node) -> Option<String> {
 async fn mark(node: &Node, reason: String) -> Result<(), NodeError> {
     let (dir, doing) = (node.0.data_dir.join("identity"), "marking this machine as removed");
     worker::block(doing, move || removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::refutes;
+
+    #[test]
+    fn only_contact_well_after_a_claim_refutes_it() {
+        let ago = Duration::from_secs;
+        assert!(refutes(Some(ago(20)), ago(60)), "the majority was lost long after the claim");
+        assert!(!refutes(Some(ago(59)), ago(60)) && !refutes(Some(ago(90)), ago(60)) && !refutes(None, ago(60)));
+    }
 }
