@@ -110,6 +110,10 @@ async fn reading_one_file_of_a_bundle_is_in_its_history() {
     }
     let listed = get(&node, "/v1/debug/bundles").await;
     assert_eq!(listed["history"][0]["what"], format!("reads diagnostics bundle {id}, file report.html"));
+    for _ in 0..100 {
+        call(&node.owner(), "GET", &format!("/v1/debug/bundles/{id}?file=manifest.json"), &[], "").await;
+    }
+    assert!(get(&node, "/v1/debug/bundles").await["history"].to_string().contains("downloads diagnostics bundle"));
 }
 
 #[tokio::test]

@@ -50,7 +50,7 @@ impl Node {
             what: entry.what.clone(),
         }));
         steps.sort_by(|one, other| one.at.cmp(&other.at));
-        steps.into_iter().rev().take(STEPS_MAX).collect()
+        newest(steps)
     }
 
     /// Notes that somebody fetches a whole bundle, or one of its files.
@@ -79,6 +79,13 @@ impl Node {
     }
 }
 
+/// The last steps, the newest first. Reads of single files get half of the places at most, so they hide no download.
+fn newest(steps: Vec<Step>) -> Vec<Step> {
+    let mut places_for_reads = 0..STEPS_MAX / 2;
+    let has_place = |step: &Step| !step.what.starts_with("reads ") || places_for_reads.next().is_some();
+    steps.into_iter().rev().filter(has_place).take(STEPS_MAX).collect()
+}
+
 fn read(path: &Path) -> Vec<Step> {
     fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
@@ -86,6 +93,6 @@ fn read(path: &Path) -> Vec<Step> {
 fn append(path: &Path, step: Step) -> std::io::Result<()> {
     let mut steps = read(path);
     steps.push(step);
-    steps.drain(..steps.len().saturating_sub(STEPS_MAX));
+    let steps: Vec<Step> = newest(steps).into_iter().rev().collect();
     data_dir::write_whole(path, &serde_json::to_vec(&steps)?)
 }
