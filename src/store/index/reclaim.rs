@@ -61,7 +61,9 @@ impl Pass {
             match levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose() {
                 Ok(garbage) => self.garbage.extend(garbage.map(|garbage| (id, garbage))),
                 Err(error) => {
-                    tracing::warn!(%error, table = id, "an index table cannot be read; its space is not reclaimed")
+                    // A merge could meet this table too, and its error would stop the index.
+                    tracing::warn!(%error, table = id, "an index table cannot be read; no space is reclaimed");
+                    return Ok(Some(Outcome::NothingToDo));
                 }
             }
             return Ok(None);

@@ -133,3 +133,18 @@ fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
     assert_eq!(rig.pass(true), Outcome::NothingToDo);
     rig.check();
 }
+
+#[test]
+fn a_table_that_cannot_be_read_ends_the_pass_and_not_the_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut rig = Rig::open(dir.path());
+    for (level, words) in [(6, 100), (5, 2000), (0, 0)] {
+        (0..KEYS).for_each(|key| rig.set(key, words));
+        rig.flush_to(level);
+    }
+    let path = dir.path().join(format!("tables/{}", rig.levels.level(6)[0].id()));
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[50_000] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    assert_eq!(rig.pass(false), Outcome::NothingToDo);
+}
