@@ -10,36 +10,31 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
 
-use crate::allocator;
-use crate::api::routes;
-use crate::base::exit::Exit;
-use crate::base::flight::{PanicRecord, Stage};
-use crate::base::limits::{RUNTIME_BEAT, TIMELINE_STOP};
-use crate::base::{exit, file_size, flight, memory, pulse, time};
-use crate::cli::bundle::BundleCommand;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::{ConfigCommand, RunArguments};
-use crate::cli::{
-    Arguments, Command, admin, alone, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
-    events, install, kv, load, logs, output, place, plan, recover, rescue as rescue_command, shared, status, tasks,
-    timeline, transfer, update,
-};
-use crate::config::{Config, JOIN_FILE};
-use crate::console;
-use crate::http::route::RouteSet;
-use crate::http::{handover, route, server};
-use crate::node::diagnostics::crashes::{courier, last_words, panic_hook, refused_start};
-use crate::node::diagnostics::logs::Logs;
-use crate::node::diagnostics::mail::MailOptions;
-use crate::node::diagnostics::support::Support;
-use crate::node::diagnostics::{rescue as node_rescue, supervisor};
-use crate::node::open::{NodeOpenError, NodeOptions, OpenNode};
-use crate::node::update::download::Vendor;
-use crate::node::update::{UpdateOptions, keeper};
-use crate::node::{Node, open, worker};
-use crate::proto::cluster::invite::JoinToken;
-use crate::store::data_dir;
-use crate::store::journal::writer::OnPoison;
+use ringfort_api::routes;
+use ringfort_base::allocator;
+use ringfort_base::exit::Exit;
+use ringfort_base::flight::{PanicRecord, Stage};
+use ringfort_base::limits::{RUNTIME_BEAT, TIMELINE_STOP};
+use ringfort_base::{exit, file_size, flight, memory, pulse, time};
+use ringfort_cli::output::Failure;
+use ringfort_cli::place::RunArguments;
+use ringfort_cli::{Arguments, Command, dispatch, output};
+use ringfort_config::{Config, JOIN_FILE};
+use ringfort_console as console;
+use ringfort_http::route::RouteSet;
+use ringfort_http::{handover, route, server};
+use ringfort_node::diagnostics::crashes::{courier, last_words, panic_hook, refused_start};
+use ringfort_node::diagnostics::logs::Logs;
+use ringfort_node::diagnostics::mail::MailOptions;
+use ringfort_node::diagnostics::support::Support;
+use ringfort_node::diagnostics::{rescue as node_rescue, supervisor};
+use ringfort_node::open::{NodeOpenError, NodeOptions, OpenNode};
+use ringfort_node::update::download::Vendor;
+use ringfort_node::update::{UpdateOptions, keeper};
+use ringfort_node::{background, open, worker};
+use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_store::data_dir;
+use ringfort_store::journal::writer::OnPoison;
 
 mod launch;
 mod rehearsal;
@@ -77,78 +72,7 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
         return run_node(place);
     }
     Logs::new().listen("warn");
-    let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
-    if let Command::Alone(options) = &arguments.command {
-        return runtime.block_on(alone::alone(options, &arguments.global));
-    }
-    runtime.block_on(run_client(arguments, &arguments.command)).map(|()| Exit::Ok.code())
-}
-
-async fn run_client(arguments: &Arguments, command: &Command) -> Done {
-    let as_json = arguments.global.json;
-    let client = || {
-        let config = RunArguments::default().load()?;
-        connect::connect(&arguments.global, &config)
-    };
-    match command {
-        Command::Run(_) | Command::Alone(_) => Ok(()),
-        Command::Install(options) => install::install(options, &arguments.global).await,
-        Command::Uninstall(options) => install::uninstall(options),
-        Command::Dev(options) => dev::dev(options, &arguments.global).await,
-        Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
-        Command::Members(options) => cluster::members(&client()?, options, as_json).await,
-        Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
-        Command::Events(options) => events::events(&client()?, options, as_json).await,
-        Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
-        Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,
-        Command::Bundle(BundleCommand::Open { bundle, key, output }) => {
-            bundle::open(bundle, key.as_deref(), output.as_deref())
-        }
-        Command::Bundle(command) => bundle::bundle(&client()?, command, as_json).await,
-        Command::Mail(command) => bundle::mail(&client()?, command).await,
-        Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
-        Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
-        Command::Shared => shared::shared(&client()?, as_json).await,
-        Command::Where(options) => cluster::key_location(&client()?, options, as_json).await,
-        Command::Invite(options) => cluster::invite(&client()?, options, as_json).await,
-        Command::Leave(options) => cluster::leave(&client()?, options, as_json).await,
-        Command::Remove(options) => cluster::remove(&client()?, options, as_json).await,
-        Command::Replace(options) => cluster::replace(&client()?, options, as_json).await,
-        Command::Drain(options) => cluster::drain(&client()?, options, as_json).await,
-        Command::Undrain(options) => cluster::undrain(&client()?, options, as_json).await,
-        Command::Plan(command) => plan::plan(&client()?, command, as_json).await,
-        Command::Recover(command) => recover::recover(command, as_json).await,
-        Command::Rescue(options) => rescue_command::rescue(options, as_json).await,
-        Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
-        Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
-        Command::Import(options) => transfer::import(&client()?, options, as_json).await,
-        Command::Export(options) => transfer::export(&client()?, options).await,
-        Command::Backup(options) => backup::make(&client()?, options).await,
-        Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
-        Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
-        Command::Task(command) => tasks::task(&client()?, command, as_json).await,
-        Command::Programs => tasks::programs(&client()?, as_json).await,
-        Command::Load(options) => load::load(&client()?, options, as_json).await,
-        Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
-        Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
-        Command::Token(command) => admin::token(&client()?, command, as_json).await,
-        Command::User(command) => admin::user(&client()?, command, as_json).await,
-        Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
-        Command::Config(ConfigCommand::Reload) => place::reload(&client()?, as_json).await,
-        Command::Config(command) => place::config(command, as_json),
-        Command::Doctor(options) => doctor::doctor(options, as_json).await,
-        Command::Version => {
-            status::version(as_json);
-            Ok(())
-        }
-        Command::Paths(options) => place::paths(options, as_json),
-        Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::without_help(), "ringfort", &mut script);
-            output::raw(&script).map_err(|error| Failure::io("standard output", &error))
-        }
-    }
+    dispatch::run(arguments)
 }
 
 /// What changes the filter when the configuration is read anew.
@@ -390,7 +314,7 @@ async fn serve(
     }
     node.watch();
     let peers = way.peers.clone();
-    keep_all(&node);
+    background::keep_all(&node);
     let telling = worker::vital("timeline", node.clone().keep_timeline());
     worker::vital("crashes", node.clone().keep_crashes(panics));
     let talking = worker::vital("members", node.clone().keep_members(way));
@@ -451,34 +375,6 @@ fn support_at(config: &Config) -> Option<Vendor> {
 fn vendor(config: &Config) -> Option<Vendor> {
     let (proxy, authorities) = config.way_out();
     config.update_url().map(|url| Vendor { url, proxy, authorities })
-}
-
-/// What goes on as long as the node does, and can be begun again by itself.
-fn keep_all(node: &Node) {
-    kept("ring", node, Node::keep_ring);
-    kept("views", node, Node::follow_views);
-    kept("surveys", node, Node::keep_surveyed);
-    kept("repair", node, Node::keep_repaired);
-    kept("events", node, Node::keep_events);
-    kept("standing", node, Node::keep_durability);
-    kept("tombstones", node, Node::keep_purged);
-    kept("clock", node, Node::keep_clock);
-    kept("backups", node, Node::keep_backups);
-    kept("black box", node, Node::keep_blackbox);
-    kept("operators", node, Node::keep_operators);
-    kept("updates", node, Node::keep_updates);
-    kept("tasks", node, Node::keep_tasks);
-    kept("mail", node, Node::keep_mail);
-    kept("snmp", node, Node::keep_snmp);
-}
-
-/// Something that goes on as long as the node does, and can be begun again at any time.
-fn kept<F>(name: &'static str, node: &Node, run: impl Fn(Node) -> F + Send + 'static)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let node = node.clone();
-    worker::keep(name, move || run(node.clone()));
 }
 
 /// What asks a worker to stop, or to read its configuration anew.

@@ -1,20 +1,20 @@
 //! Ringfort is a replicated key-value store for devices, in one static binary.
 //!
-//! Start with ARCHITECTURE.md. The modules form layers, called *floors*. A floor imports only from the floors below it,
-//! and `tests/it/tidy.rs` checks that.
+//! Start with ARCHITECTURE.md. Each layer is a crate below `src`. This crate builds the program from them, and
+//! re-exports them for the integration tests, the benchmarks and the fuzzers.
 
-mod allocator;
-pub mod api;
 pub mod app;
-pub mod base;
-pub mod cli;
-pub mod config;
-pub mod console;
-pub mod control;
 #[doc(hidden)]
 pub mod fuzz;
-pub mod http;
-pub mod net;
-pub mod node;
-pub mod proto;
-pub mod store;
+
+pub use ringfort_api as api;
+pub use ringfort_base as base;
+pub use ringfort_cli as cli;
+pub use ringfort_config as config;
+pub use ringfort_console as console;
+pub use ringfort_control as control;
+pub use ringfort_http as http;
+pub use ringfort_net as net;
+pub use ringfort_node as node;
+pub use ringfort_proto as proto;
+pub use ringfort_store as store;

@@ -9,16 +9,16 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use crate::base::limits::{SIGN_IN_LINK_TTL, SIGN_IN_LINK_TTL_MAX};
-use crate::base::redact::Redacted;
-use crate::base::{listen, time};
-use crate::http::gate::Peer;
-use crate::http::problem::Problem;
-use crate::http::{body, cookie, host, path, query};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::proto::access::rights::Rights;
-use crate::proto::access::scope::Scope;
+use ringfort_base::limits::{SIGN_IN_LINK_TTL, SIGN_IN_LINK_TTL_MAX};
+use ringfort_base::redact::Redacted;
+use ringfort_base::{listen, time};
+use ringfort_http::gate::Peer;
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, cookie, host, path, query};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Scope;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

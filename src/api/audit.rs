@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::limits::AUDIT_PAGE_MAX;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::access::audit::AuditPage;
-use crate::proto::access::audit::Chain;
+use ringfort_base::limits::AUDIT_PAGE_MAX;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::access::audit::AuditPage;
+use ringfort_proto::access::audit::Chain;
 
 /// `GET /v1/audit`.
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {

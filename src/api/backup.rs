@@ -8,16 +8,16 @@ use axum::{Extension, Json};
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use crate::base::limits::IMPORT_STALL_TIMEOUT;
-use crate::base::time;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, lines, path};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::kv::backup::restore::RestoreOptions;
-use crate::node::kv::export::Pieces;
-use crate::proto::kv::backup;
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, lines, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::kv::backup::restore::RestoreOptions;
+use ringfort_node::kv::export::Pieces;
+use ringfort_proto::kv::backup;
 
 fn download(name: &str, pieces: Pieces) -> Response {
     let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces))));

@@ -13,18 +13,18 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::base::codec;
-use crate::base::codec::Blob;
-use crate::base::limits::{BATCH_ANSWER_BYTES_MAX, BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
-use crate::http::problem::Problem;
-use crate::http::{body, query};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::requests::{ReadOptions, WriteOptions};
-use crate::proto::access::scope::Need;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::{Action, Sibling, check_content_type, coding};
+use ringfort_base::codec;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{BATCH_ANSWER_BYTES_MAX, BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, query};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -281,8 +281,8 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
 #[cfg(test)]
 mod tests {
     use super::{Batch, read_document};
-    use crate::base::limits::BATCH_OPS_MAX;
-    use crate::http::body;
+    use ringfort_base::limits::BATCH_OPS_MAX;
+    use ringfort_http::body;
 
     fn document(count: usize, last: &str) -> String {
         format!(r#"{{"ops":[{}{last}]}}"#, r#"{"op":"get","bucket":"b","key":"k"},"#.repeat(count - 1))

@@ -6,13 +6,13 @@ use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use crate::http::problem::Problem;
-use crate::http::{body, path, query};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::kv::buckets::BucketOptions;
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::{Class, Kind};
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, path, query};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::kv::buckets::BucketOptions;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::{Class, Kind};
 
 /// Kinds that are named in the surface and come later.
 const LATER: [&str; 5] = ["counter", "set", "map", "flag", "strong"];

@@ -7,12 +7,12 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, path};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::diagnostics::bundle::{Bundle, BundleOptions, BundleView};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]

@@ -10,19 +10,19 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{HANDOFF_PAUSE, INVITE_TTL};
-use crate::base::time;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, path, query};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::cluster::locate::KeyLocation;
-use crate::node::cluster::plan::{PartView, PlansView, Removal};
-use crate::node::cluster::repair::view::Convergence;
-use crate::node::cluster::ring::RingView;
-use crate::node::diagnostics::blackbox::last_minutes::InsideView;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{HANDOFF_PAUSE, INVITE_TTL};
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, path, query};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::cluster::locate::KeyLocation;
+use ringfort_node::cluster::plan::{PartView, PlansView, Removal};
+use ringfort_node::cluster::repair::view::Convergence;
+use ringfort_node::cluster::ring::RingView;
+use ringfort_node::diagnostics::blackbox::last_minutes::InsideView;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

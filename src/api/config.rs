@@ -6,10 +6,10 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::{Value, json};
 
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::settings::Reloaded;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::settings::Reloaded;
 
 /// `GET /v1/config`.
 pub async fn show(State(node): State<Node>) -> Json<Value> {

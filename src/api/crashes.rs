@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{crashes, path};
-use crate::node::Node;
-use crate::node::diagnostics::crashes::view::CrashesView;
-use crate::proto::diagnostics::crash::Report;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{crashes, path};
+use ringfort_node::Node;
+use ringfort_node::diagnostics::crashes::view::CrashesView;
+use ringfort_proto::diagnostics::crash::Report;
 
 /// `GET /v1/crashes?kind=&node=&since=&until=&text=&regex=`.
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {

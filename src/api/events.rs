@@ -12,14 +12,14 @@ use futures_util::stream;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::sse;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::diagnostics::events::{EventId, Following};
-use crate::node::kv::admission::Permit;
-use crate::proto::access::scope::Need;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::sse;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::events::{EventId, Following};
+use ringfort_node::kv::admission::Permit;
+use ringfort_proto::access::scope::Need;
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;

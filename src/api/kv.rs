@@ -7,22 +7,22 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::base::codec::Blob;
-use crate::base::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_PAGE_MAX, VALUE_BYTES_MAX};
-use crate::base::{codec, time};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, etag, path};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::list::{Listed, Range};
-use crate::node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
-use crate::proto::access::scope::Need;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::apply::Refusal;
-use crate::proto::kv::object::{Action, Sibling, check_content_type, coding};
-use crate::proto::kv::rows::Way;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_PAGE_MAX, VALUE_BYTES_MAX};
+use ringfort_base::{codec, time};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, etag, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::list::{Listed, Range};
+use ringfort_node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+use ringfort_proto::kv::rows::Way;
 
 /// The causal context of a read, for the write that is based on it.
 pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");

@@ -12,17 +12,17 @@ use futures_util::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::base::limits::LOG_FOLLOW_EVERY;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, logs, query, sse};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
-use crate::node::kv::admission::Permit;
-use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::logline::filter::{Filter, SearchError};
-use crate::proto::diagnostics::logline::{Key, Level};
+use ringfort_base::limits::LOG_FOLLOW_EVERY;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, logs, query, sse};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
+use ringfort_node::kv::admission::Permit;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::logline::filter::{Filter, SearchError};
+use ringfort_proto::diagnostics::logline::{Key, Level};
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;

@@ -6,13 +6,13 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::base::limits::NODES_FRESH;
-use crate::base::{checksum, codec};
-use crate::http::etag;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::access::Caller;
+use ringfort_base::limits::NODES_FRESH;
+use ringfort_base::{checksum, codec};
+use ringfort_http::etag;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
 
 /// `GET /v1/nodes`: it differs by device, so that only the device itself may keep it.
 pub async fn nodes(

@@ -4,13 +4,13 @@
 use axum::Json;
 use serde_json::{Map, Value, json};
 
-use crate::api::routes;
-use crate::api::routes::ROUTES;
-use crate::base::release;
-use crate::http::reach::Touches;
-use crate::http::route::Route;
-use crate::proto::access::scope;
-use crate::proto::access::scope::Need;
+use crate::routes;
+use crate::routes::ROUTES;
+use ringfort_base::release;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_proto::access::scope;
+use ringfort_proto::access::scope::Need;
 
 mod backup;
 mod cluster;
@@ -183,9 +183,9 @@ mod tests {
     use serde_json::Value;
 
     use super::{build, operations};
-    use crate::api::routes;
-    use crate::api::routes::ROUTES;
-    use crate::http::route::Route;
+    use crate::routes;
+    use crate::routes::ROUTES;
+    use ringfort_http::route::Route;
 
     fn described() -> impl Iterator<Item = &'static Route> {
         ROUTES.iter().filter(|route| !routes::is_empty_key(route.path))

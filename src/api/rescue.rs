@@ -8,20 +8,20 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
-use crate::api::bundle;
-use crate::base::release;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::rescue::RouteSet;
-use crate::http::route::Route;
-use crate::http::{crashes, path, rescue};
-use crate::node::Node;
-use crate::node::diagnostics::bundle::BundleView;
-use crate::node::diagnostics::crashes::view::CrashesView;
-use crate::node::diagnostics::rescue::Rescue;
-use crate::node::diagnostics::rescue::look::{Overview, State as How, Well};
-use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::crash::Report;
+use crate::bundle;
+use ringfort_base::release;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::rescue::RouteSet;
+use ringfort_http::route::Route;
+use ringfort_http::{crashes, path, rescue};
+use ringfort_node::Node;
+use ringfort_node::diagnostics::bundle::BundleView;
+use ringfort_node::diagnostics::crashes::view::CrashesView;
+use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_node::diagnostics::rescue::look::{Overview, State as How, Well};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::crash::Report;
 
 /// `GET /v1/rescue` of a node that runs.
 pub async fn well(State(node): State<Node>) -> Json<Well> {
@@ -31,7 +31,7 @@ pub async fn well(State(node): State<Node>) -> Json<Well> {
 }
 
 /// What a rescue console serves to programs.
-const ROUTES: &[Route<Rescue>] = &[
+static ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(healthz)),
     Route::new("GET", "/readyz", Need::Nothing, "It takes no requests: always 503", || get(readyz)),
     Route::new("GET", "/v1/rescue", Need::Observe, "Everything in one view", || get(overview)),

@@ -6,15 +6,15 @@ use axum::response::IntoResponse;
 use axum::routing::{delete, get, post, put};
 use futures_util::FutureExt;
 
-use crate::api::{
+use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, events, kv, logs, nodes, openapi, rescue,
     shared, status, tasks, timeline, transfer, update,
 };
-use crate::http::reach::Touches;
-use crate::http::route;
-use crate::http::route::{Route, RouteSet};
-use crate::node::diagnostics::telemetry::Operation;
-use crate::proto::access::scope::Need;
+use ringfort_http::reach::Touches;
+use ringfort_http::route;
+use ringfort_http::route::{Route, RouteSet};
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_proto::access::scope::Need;
 
 /// A value's path, as axum matches it.
 pub const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
@@ -26,7 +26,7 @@ pub const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";
 pub const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
 
 /// Everything that is served.
-pub const ROUTES: &[Route] = &[
+pub static ROUTES: &[Route] = &[
     Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(status::healthz)),
     Route::new("GET", "/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", || {
         get(status::readyz)

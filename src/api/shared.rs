@@ -3,8 +3,8 @@
 use axum::Json;
 use axum::extract::State;
 
-use crate::node::Node;
-use crate::node::diagnostics::shared::SharedView;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::shared::SharedView;
 
 /// `GET /v1/shared`.
 pub async fn shared(State(node): State<Node>) -> Json<SharedView> {

@@ -5,12 +5,12 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::cluster::durability::LossView;
-use crate::node::diagnostics::doctor::Examination;
-use crate::node::diagnostics::status::Status;
-use crate::proto::control::part::Drain;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::cluster::durability::LossView;
+use ringfort_node::diagnostics::doctor::Examination;
+use ringfort_node::diagnostics::status::Status;
+use ringfort_proto::control::part::Drain;
 
 /// `GET /healthz`: the process answers.
 pub async fn healthz() -> &'static str {

@@ -10,24 +10,24 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT, PROGRAM_URL_BYTES_MAX, TASK_WAIT_MS_MAX};
-use crate::base::rng;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, path};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::tasks::TaskAction;
-use crate::node::tasks::ledger::RunsView;
-use crate::node::tasks::view::TaskView;
-use crate::proto::access::scope::Need;
-use crate::proto::tasks::TaskError;
-use crate::proto::tasks::definition::duration_ms;
-use crate::proto::tasks::ledger::Outcome;
-use crate::proto::tasks::program::Life;
-use crate::proto::tasks::schedule::tick_text;
-use crate::proto::tasks::scheduler::Lease;
+use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT, PROGRAM_URL_BYTES_MAX, TASK_WAIT_MS_MAX};
+use ringfort_base::rng;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::tasks::TaskAction;
+use ringfort_node::tasks::ledger::RunsView;
+use ringfort_node::tasks::view::TaskView;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::tasks::TaskError;
+use ringfort_proto::tasks::definition::duration_ms;
+use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::scheduler::Lease;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

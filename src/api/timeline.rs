@@ -4,14 +4,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::alarms::AllAlarms;
-use crate::node::diagnostics::timeline::{Filter, TimelineView};
-use crate::proto::diagnostics::event::Kind;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::alarms::AllAlarms;
+use ringfort_node::diagnostics::timeline::{Filter, TimelineView};
+use ringfort_proto::diagnostics::event::Kind;
 
 /// `GET /v1/alarms`.
 pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {

@@ -4,14 +4,14 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 
-use crate::base::limits::IMPORT_STALL_TIMEOUT;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{body, path};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::update::Order;
-use crate::node::update::view::UpdateView;
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::update::Order;
+use ringfort_node::update::view::UpdateView;
 
 /// `GET /v1/update`.
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {

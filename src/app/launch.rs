@@ -11,21 +11,21 @@ use futures_util::FutureExt;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
-use crate::base::exit::Exit;
-use crate::base::release;
-use crate::cli::client::{Client, Target};
-use crate::cli::output::Failure;
-use crate::config::Config;
-use crate::http::handover;
-use crate::http::handover::Pair;
-use crate::node::diagnostics::logs::Logs;
-use crate::node::diagnostics::supervisor;
-use crate::node::diagnostics::supervisor::Signals;
-use crate::node::diagnostics::supervisor::service::Beat;
-use crate::node::update::keeper::INSTALLED;
-use crate::store::data_dir::DataDirError;
-use crate::store::slots::{Choice, Slots, Trial};
-use crate::store::{data_dir, slots};
+use ringfort_base::exit::Exit;
+use ringfort_base::release;
+use ringfort_cli::client::{Client, Target};
+use ringfort_cli::output::Failure;
+use ringfort_config::Config;
+use ringfort_http::handover;
+use ringfort_http::handover::Pair;
+use ringfort_node::diagnostics::logs::Logs;
+use ringfort_node::diagnostics::supervisor;
+use ringfort_node::diagnostics::supervisor::Signals;
+use ringfort_node::diagnostics::supervisor::service::Beat;
+use ringfort_node::update::keeper::INSTALLED;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::slots::{Choice, Slots, Trial};
+use ringfort_store::{data_dir, slots};
 
 mod probation;
 

@@ -1,11 +1,11 @@
 //! A new release reads the configuration and files of a running node without changing them. So the node never stops for
 //! a release that cannot read them.
 
-use crate::base::exit::Exit;
-use crate::cli::output::Failure;
-use crate::config::Config;
-use crate::control::recover;
-use crate::store::identity;
+use ringfort_base::exit::Exit;
+use ringfort_cli::output::Failure;
+use ringfort_config::Config;
+use ringfort_control::recover;
+use ringfort_store::identity;
 
 /// Reads what there is. That there is a configuration here says that it is good.
 pub(super) fn process(config: &Config) -> Result<u8, Failure> {

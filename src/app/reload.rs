@@ -8,16 +8,16 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
-use crate::base::limits::CERTIFICATE_CHECK_EVERY;
-use crate::base::{redact, time};
-use crate::cli::place::RunArguments;
-use crate::config::Config;
-use crate::http::tls::Tls;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::access::certificate;
-use crate::node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
-use crate::node::settings::{ConfigEntry, ReloadRequest, Reloaded, Settings};
+use ringfort_base::limits::CERTIFICATE_CHECK_EVERY;
+use ringfort_base::{redact, time};
+use ringfort_cli::place::RunArguments;
+use ringfort_config::Config;
+use ringfort_http::tls::Tls;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::access::certificate;
+use ringfort_node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
+use ringfort_node::settings::{ConfigEntry, ReloadRequest, Reloaded, Settings};
 
 /// Changes what is logged.
 pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::base::checksum;
+use crate::checksum;
 
 /// Why bytes could not be decoded. Nothing is applied when this is returned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -4,7 +4,7 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-use crate::base::limits::FILE_BYTES_NEEDED;
+use crate::limits::FILE_BYTES_NEEDED;
 
 /// What is to be done about it.
 const TO_DO: &str = "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
@@ -46,7 +46,7 @@ mod tests {
 
     use rustix::io::Errno;
 
-    use crate::base::limits::FILE_BYTES_NEEDED;
+    use crate::limits::FILE_BYTES_NEEDED;
 
     #[test]
     fn only_a_limit_below_what_is_needed_keeps_a_node_from_running() {

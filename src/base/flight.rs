@@ -19,8 +19,8 @@ use rustix::io::FdFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{CRASH_BACKTRACE_BYTES, DECK_EVENT_BYTES, DECK_LOG_BYTES, DECK_SAID_BYTES};
-use crate::base::{codec, memory};
+use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_EVENT_BYTES, DECK_LOG_BYTES, DECK_SAID_BYTES};
+use crate::{codec, memory};
 
 pub mod supervisor_log;
 
@@ -477,8 +477,8 @@ pub fn cut(mut text: String, max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::{Beats, Board, CONTEXT, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make, word};
-    use crate::base::limits::{CRASH_BACKTRACE_BYTES, DECK_LOG_BYTES};
-    use crate::base::{codec, memory};
+    use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_LOG_BYTES};
+    use crate::{codec, memory};
 
     pub(super) fn pair() -> (CrashBuffer, Board) {
         let deck = make().unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::base::time;
+use crate::time;
 
 /// Raises the limit of open files to the most that this process may have, and says how many that is. The soft limit of
 /// 1,024 is there for programs that still use `select`.

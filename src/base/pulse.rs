@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::base::{flight, time};
+use crate::{flight, time};
 
 /// Between two beats.
 const BEAT: Duration = Duration::from_millis(100);

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::base::limits::TASK_SAMPLES;
-use crate::base::time;
+use crate::limits::TASK_SAMPLES;
+use crate::time;
 
 mod meter;
 

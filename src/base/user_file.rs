@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::file::Privacy;
+use crate::file::Privacy;
 
 /// Linux's limits on the length of a file name and of a chain of symbolic links.
 const NAME_BYTES_MAX: usize = 255;

@@ -6,10 +6,10 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, escape};
-use crate::cli::output::{Done, Failure};
-use crate::cli::{output, prompt, secret};
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::{output, prompt, secret};
+use ringfort_base::exit::Exit;
 
 /// `ringfort token`.
 #[derive(Subcommand, Debug)]

@@ -7,12 +7,12 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::cli::client::Client;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::proto::access::audit::{Chain, EntryDocument};
-use crate::proto::diagnostics::logline::text;
+use crate::client::Client;
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_proto::access::audit::{Chain, EntryDocument};
+use ringfort_proto::diagnostics::logline::text;
 
 /// Between two questions for new entries.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);

@@ -6,14 +6,14 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::file::Privacy;
-use crate::base::{time, user_file};
-use crate::cli::client::Client;
-use crate::cli::output::{Done, Failure};
-use crate::cli::transfer::source::Source;
-use crate::cli::transfer::{Receiving, Sending};
-use crate::cli::{output, transfer};
-use crate::proto::kv::backup;
+use crate::client::Client;
+use crate::output::{Done, Failure};
+use crate::transfer::source::Source;
+use crate::transfer::{Receiving, Sending};
+use crate::{output, transfer};
+use ringfort_base::file::Privacy;
+use ringfort_base::{time, user_file};
+use ringfort_proto::kv::backup;
 
 /// `ringfort backup`.
 #[derive(Args, Debug)]

@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Map, Value};
 
-use crate::base::time;
-use crate::cli::client::{Client, escape};
-use crate::cli::output;
-use crate::cli::output::Done;
+use crate::client::{Client, escape};
+use crate::output;
+use crate::output::Done;
+use ringfort_base::time;
 
 /// `ringfort bucket`.
 #[derive(Subcommand, Debug)]

@@ -12,12 +12,12 @@ use hyper::Method;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
-use crate::base::exit::Exit;
-use crate::base::{checksum, compressed, user_file};
-use crate::cli::client::{Client, escape, full};
-use crate::cli::cluster::{cell, rows};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
+use crate::client::{Client, escape, full};
+use crate::cluster::{cell, rows};
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_base::{checksum, compressed, user_file};
 
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]

@@ -8,15 +8,15 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 
-use crate::base::exit::Exit;
-use crate::base::file::Privacy;
-use crate::base::user_file;
-use crate::cli::client::{Client, Target, full};
-use crate::cli::output::{Done, Failure};
-use crate::cli::trust::Trust;
-use crate::cli::{Global, connect, output, trust};
-use crate::config::Config;
-use crate::node::access::certificate;
+use crate::client::{Client, Target, full};
+use crate::output::{Done, Failure};
+use crate::trust::Trust;
+use crate::{Global, connect, output, trust};
+use ringfort_base::exit::Exit;
+use ringfort_base::file::Privacy;
+use ringfort_base::user_file;
+use ringfort_config::Config;
+use ringfort_node::access::certificate;
 
 /// `ringfort ca`.
 #[derive(Args, Debug)]

@@ -20,13 +20,13 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::base::exit::Exit;
-use crate::base::redact::Redacted;
-use crate::cli::output::Failure;
-use crate::cli::trust;
-use crate::cli::trust::Trust;
-use crate::net::resolve;
-use crate::node::worker;
+use crate::output::Failure;
+use crate::trust;
+use crate::trust::Trust;
+use ringfort_base::exit::Exit;
+use ringfort_base::redact::Redacted;
+use ringfort_net::resolve;
+use ringfort_node::worker;
 
 /// How long a connection may take; a node on the same site answers in milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,13 +7,13 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::base::listen::EVERYWHERE;
-use crate::base::user_file;
-use crate::cli::client::{Client, escape};
-use crate::cli::invite::InviteCommand;
-use crate::cli::output::{Done, Failure};
-use crate::cli::{output, prompt};
+use crate::client::{Client, escape};
+use crate::invite::InviteCommand;
+use crate::output::{Done, Failure};
+use crate::{output, prompt};
+use ringfort_base::exit::Exit;
+use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::user_file;
 
 /// `ringfort members`.
 #[derive(Args, Debug)]

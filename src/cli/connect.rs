@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::base::exit::Exit;
-use crate::base::file;
-use crate::base::file::Privacy;
-use crate::base::limits::SECRET_FILE_BYTES_MAX;
-use crate::base::redact::Redacted;
-use crate::cli::client::{Client, Target};
-use crate::cli::output::Failure;
-use crate::cli::trust::Trust;
-use crate::cli::{Global, output, secret};
-use crate::config::Config;
+use crate::client::{Client, Target};
+use crate::output::Failure;
+use crate::trust::Trust;
+use crate::{Global, output, secret};
+use ringfort_base::exit::Exit;
+use ringfort_base::file;
+use ringfort_base::file::Privacy;
+use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
+use ringfort_base::redact::Redacted;
+use ringfort_config::Config;
 
 /// What `ringfort dev` leaves behind.
 const DEV_FILE: &str = "ringfort-dev/dev.json";

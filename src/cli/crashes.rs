@@ -4,11 +4,11 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, escape};
-use crate::cli::cluster::{cell, rows};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
+use crate::client::{Client, escape};
+use crate::cluster::{cell, rows};
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
 
 /// `ringfort crashes …`.
 #[derive(Subcommand, Debug)]

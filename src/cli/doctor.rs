@@ -6,13 +6,13 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, Target};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::node::diagnostics::doctor::offline::OfflineError;
-use crate::node::diagnostics::doctor::{Examination, Verdict, offline};
+use crate::client::{Client, Target};
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use ringfort_base::exit::Exit;
+use ringfort_node::diagnostics::doctor::offline::OfflineError;
+use ringfort_node::diagnostics::doctor::{Examination, Verdict, offline};
 
 /// `ringfort doctor`.
 #[derive(Args, Debug)]

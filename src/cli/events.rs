@@ -6,11 +6,11 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Answer, Client, full};
-use crate::cli::cluster::cell;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
+use crate::client::{Answer, Client, full};
+use crate::cluster::cell;
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
 
 /// Before a stream that broke off is asked for again.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);

@@ -11,14 +11,14 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::base::listen::EVERYWHERE;
-use crate::base::program;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::cli::{Arguments, Global, connect, output};
-use crate::config;
-use crate::config::Config;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use crate::{Arguments, Global, connect, output};
+use ringfort_base::exit::Exit;
+use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::program;
+use ringfort_config as config;
+use ringfort_config::Config;
 
 mod data;
 mod uninstall;

@@ -3,9 +3,9 @@
 use clap::Subcommand;
 use hyper::Method;
 
-use crate::cli::client::Client;
-use crate::cli::output::Done;
-use crate::cli::{admin, output};
+use crate::client::Client;
+use crate::output::Done;
+use crate::{admin, output};
 
 /// The subcommands of `ringfort invite`.
 #[derive(Subcommand, Debug)]

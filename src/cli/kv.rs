@@ -6,11 +6,11 @@ use clap::Subcommand;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, escape, full};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::proto::diagnostics::logline::text::one_line;
+use crate::client::{Client, escape, full};
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_proto::diagnostics::logline::text::one_line;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]

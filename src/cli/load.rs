@@ -9,15 +9,15 @@ use hyper::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::base::limits::{LOAD_CONNECTIONS_MAX, LOAD_DEVICES_MAX, LOAD_RATE_MAX, LOAD_SECONDS_MAX, VALUE_BYTES_MAX};
-use crate::base::{codec, rng, time};
-use crate::cli::client::{Client, escape, full};
-use crate::cli::load::lanes::{Run, Work};
-use crate::cli::load::plan::{Plan, Shape};
-use crate::cli::load::tally::{Tally, Verdict, milliseconds};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
+use crate::client::{Client, escape, full};
+use crate::load::lanes::{Run, Work};
+use crate::load::plan::{Plan, Shape};
+use crate::load::tally::{Tally, Verdict, milliseconds};
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::{LOAD_CONNECTIONS_MAX, LOAD_DEVICES_MAX, LOAD_RATE_MAX, LOAD_SECONDS_MAX, VALUE_BYTES_MAX};
+use ringfort_base::{codec, rng, time};
 
 mod fill;
 mod lanes;

@@ -6,13 +6,13 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::base::limits::LOG_PAGE_LINES;
-use crate::cli::client::{Answer, Client, escape, full};
-use crate::cli::cluster::cell;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::proto::diagnostics::logline::{Record, text};
+use crate::client::{Answer, Client, escape, full};
+use crate::cluster::cell;
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::LOG_PAGE_LINES;
+use ringfort_proto::diagnostics::logline::{Record, text};
 
 /// Before a stream that broke off is asked for again.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 
 use serde_json::Value;
 
-use crate::base::exit::Exit;
+use ringfort_base::exit::Exit;
 
 mod escape;
 

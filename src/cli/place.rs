@@ -7,17 +7,17 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::base::file::Privacy;
-use crate::base::limits::JOIN_TOKEN_CHARS_MAX;
-use crate::base::{file, time};
-use crate::cli::client::Client;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
-use crate::node::access::certificate;
-use crate::node::access::certificate::Files;
-use crate::proto::cluster::invite::JoinToken;
+use crate::client::Client;
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_base::file::Privacy;
+use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
+use ringfort_base::{file, time};
+use ringfort_config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
+use ringfort_node::access::certificate;
+use ringfort_node::access::certificate::Files;
+use ringfort_proto::cluster::invite::JoinToken;
 
 /// Options that say where a node is and how it runs.
 #[derive(Args, Debug, Clone, Default)]
@@ -238,7 +238,7 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
     let binary = std::env::current_exe().unwrap_or_default();
     let rows = [
         ("binary", binary),
-        ("configuration", arguments.config.clone().unwrap_or_else(|| crate::config::file_beside(&config.data()))),
+        ("configuration", arguments.config.clone().unwrap_or_else(|| ringfort_config::file_beside(&config.data()))),
         ("data", config.data()),
         ("control_socket", config.control_socket()),
     ];

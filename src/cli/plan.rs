@@ -4,10 +4,10 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::client::Client;
-use crate::cli::cluster::{cell, rows};
-use crate::cli::output;
-use crate::cli::output::Done;
+use crate::client::Client;
+use crate::cluster::{cell, rows};
+use crate::output;
+use crate::output::Done;
 
 /// `ringfort plan`.
 #[derive(Subcommand, Debug)]

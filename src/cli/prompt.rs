@@ -7,9 +7,9 @@ use std::io::{BufRead, IsTerminal, Read};
 use rustix::termios;
 use rustix::termios::{LocalModes, OptionalActions, Termios};
 
-use crate::base::exit::Exit;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
+use crate::output;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
 
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;

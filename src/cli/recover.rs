@@ -2,14 +2,14 @@
 
 use clap::{Args, Subcommand};
 
-use crate::base::exit::Exit;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::cli::{output, prompt};
-use crate::node::cluster::recover;
-use crate::node::cluster::recover::{Outcome, Survey};
-use crate::node::diagnostics::doctor::offline;
-use crate::node::diagnostics::doctor::offline::OfflineError;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use crate::{output, prompt};
+use ringfort_base::exit::Exit;
+use ringfort_node::cluster::recover;
+use ringfort_node::cluster::recover::{Outcome, Survey};
+use ringfort_node::diagnostics::doctor::offline;
+use ringfort_node::diagnostics::doctor::offline::OfflineError;
 
 /// `ringfort recover`.
 #[derive(Subcommand, Debug)]

@@ -5,14 +5,14 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, Target, full};
-use crate::cli::cluster::cell;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::config::Config;
-use crate::node::diagnostics::rescue::look::DataLocation;
+use crate::client::{Client, Target, full};
+use crate::cluster::cell;
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use ringfort_base::exit::Exit;
+use ringfort_config::Config;
+use ringfort_node::diagnostics::rescue::look::DataLocation;
 
 /// `ringfort rescue`.
 #[derive(Args, Debug)]

@@ -5,12 +5,12 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::base::exit::Exit;
-use crate::base::limits::SECRET_FILE_BYTES_MAX;
-use crate::base::redact::Redacted;
-use crate::base::{file, user_file};
-use crate::cli::output;
-use crate::cli::output::Failure;
+use crate::output;
+use crate::output::Failure;
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{file, user_file};
 
 /// The first line of a file; `-` is standard input, `credential:NAME` one of the service manager's.
 ///

@@ -2,10 +2,10 @@
 
 use hyper::Method;
 
-use crate::cli::client::Client;
-use crate::cli::cluster::{cell, rows};
-use crate::cli::output;
-use crate::cli::output::Done;
+use crate::client::Client;
+use crate::cluster::{cell, rows};
+use crate::output;
+use crate::output::Done;
 
 /// Runs `ringfort shared`.
 ///

@@ -3,15 +3,15 @@
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::base::listen::EVERYWHERE;
-use crate::base::{release, time};
-use crate::cli::client::Client;
-use crate::cli::output;
-use crate::cli::output::Done;
-use crate::node::diagnostics::status::{COMMIT, LINKED, TARGET};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::event::lasting;
-use crate::proto::diagnostics::logline::text;
+use crate::client::Client;
+use crate::output;
+use crate::output::Done;
+use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::{release, time};
+use ringfort_node::diagnostics::status::{COMMIT, LINKED, TARGET};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::event::lasting;
+use ringfort_proto::diagnostics::logline::text;
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 ///

@@ -6,11 +6,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, escape};
-use crate::cli::output::{Done, Failure};
-use crate::cli::{output, transfer};
-use crate::node::tasks::view::{ProgramView, RunView, TaskView};
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::{output, transfer};
+use ringfort_base::exit::Exit;
+use ringfort_node::tasks::view::{ProgramView, RunView, TaskView};
 
 #[derive(Subcommand, Debug)]
 pub enum TaskCommand {

@@ -6,11 +6,11 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::cli::client::{Client, escape};
-use crate::cli::cluster::cell;
-use crate::cli::output;
-use crate::cli::output::Done;
-use crate::proto::diagnostics::logline::text;
+use crate::client::{Client, escape};
+use crate::cluster::cell;
+use crate::output;
+use crate::output::Done;
+use ringfort_proto::diagnostics::logline::text;
 
 /// `ringfort timeline`.
 #[derive(Args, Debug)]

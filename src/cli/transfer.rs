@@ -16,15 +16,15 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::base::exit::Exit;
-use crate::base::file::Privacy;
-use crate::base::user_file::Output;
-use crate::base::{compressed, time, user_file};
-use crate::cli::client::{Answer, Client, RequestBody, escape, full};
-use crate::cli::output::{Done, Failure};
-use crate::cli::transfer::source::{ImportFile, Source};
-use crate::cli::{client, output};
-use crate::node::kv::export::table::as_formula;
+use crate::client::{Answer, Client, RequestBody, escape, full};
+use crate::output::{Done, Failure};
+use crate::transfer::source::{ImportFile, Source};
+use crate::{client, output};
+use ringfort_base::exit::Exit;
+use ringfort_base::file::Privacy;
+use ringfort_base::user_file::Output;
+use ringfort_base::{compressed, time, user_file};
+use ringfort_node::kv::export::table::as_formula;
 
 pub mod source;
 

@@ -13,10 +13,10 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme, crypto};
 use sha2::{Digest, Sha256};
 
-use crate::base::exit::Exit;
-use crate::base::limits::AUTHORITIES_BYTES_MAX;
-use crate::cli::output::Failure;
-use crate::cli::secret;
+use crate::output::Failure;
+use crate::secret;
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::AUTHORITIES_BYTES_MAX;
 
 /// Bytes of a SHA-256.
 const DIGEST_BYTES: usize = 32;

@@ -7,16 +7,16 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::base::{rng, user_file};
-use crate::cli::client::{Client, full};
-use crate::cli::cluster::{cell, rows};
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::node::error::NodeError;
-use crate::node::update::download::Vendor;
-use crate::node::worker;
+use crate::client::{Client, full};
+use crate::cluster::{cell, rows};
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use ringfort_base::exit::Exit;
+use ringfort_base::{rng, user_file};
+use ringfort_node::error::NodeError;
+use ringfort_node::update::download::Vendor;
+use ringfort_node::worker;
 
 /// How often the machines are asked how far they are.
 const TICK: Duration = Duration::from_secs(1);

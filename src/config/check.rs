@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::base::limits::NODE_WEIGHT_MAX;
-use crate::base::listen::Listen;
-use crate::base::{listen, time};
-use crate::config::recipient;
-use crate::proto::control::members::is_address;
+use crate::recipient;
+use ringfort_base::limits::NODE_WEIGHT_MAX;
+use ringfort_base::listen::Listen;
+use ringfort_base::{listen, time};
+use ringfort_proto::control::members::is_address;
 
 pub(super) fn check_peer_listen(value: &str) -> Result<(), String> {
     let good = value == "none" || value.parse::<SocketAddr>().is_ok();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use crate::config::{INSTALLED_DATA, file_of, text_of, text_of_file};
+use crate::{INSTALLED_DATA, file_of, text_of, text_of_file};
 
 /// The data directory by the first of these that says it: flags, environment, a line of the file; else where it is installed.
 #[must_use]
@@ -45,6 +45,6 @@ mod tests {
         assert_eq!(found("RINGFORT_DATA", &[]), Path::new("/srv/e"));
         assert_eq!(found("RINGFORT_DATA", &[("data", "/srv/f".to_owned())]), Path::new("/srv/f"));
         let nowhere = super::data(Some(&dir.path().join("none")), std::iter::empty(), &[]);
-        assert_eq!(nowhere, PathBuf::from(crate::config::INSTALLED_DATA));
+        assert_eq!(nowhere, PathBuf::from(crate::INSTALLED_DATA));
     }
 }

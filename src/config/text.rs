@@ -5,10 +5,10 @@ use std::path::Path;
 
 use toml_edit::Item;
 
-use crate::base::file;
-use crate::base::file::Privacy;
-use crate::base::limits::CONFIG_BYTES_MAX;
-use crate::config::ConfigError;
+use crate::ConfigError;
+use ringfort_base::file;
+use ringfort_base::file::Privacy;
+use ringfort_base::limits::CONFIG_BYTES_MAX;
 
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);

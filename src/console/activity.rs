@@ -5,16 +5,16 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::console::alarms::{AlarmView, Names};
-use crate::console::crashes::Group;
-use crate::console::logs::Row;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{alarms, crashes, logs, page, show};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::timeline::{EntryView, Filter};
-use crate::proto::diagnostics::logline::text;
+use crate::alarms::{AlarmView, Names};
+use crate::crashes::Group;
+use crate::logs::Row;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{alarms, crashes, logs, page, show};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::timeline::{EntryView, Filter};
+use ringfort_proto::diagnostics::logline::text;
 
 /// The page.
 pub const ACTIVITY: &str = "/activity";
@@ -124,7 +124,7 @@ async fn view(node: &Node, search: Search) -> View {
 
 async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let since_ms = Filter::instant(&search.since).unwrap_or_default();
-    let filter = Filter { since_ms, node: search.node.map(crate::base::id::NodeId), ..Filter::default() };
+    let filter = Filter { since_ms, node: search.node.map(ringfort_base::id::NodeId), ..Filter::default() };
     let wanted = search.text.to_lowercase();
     let mut entries = node.timeline(&filter).await.entries;
     entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));

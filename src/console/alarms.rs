@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::base::id::NodeId;
-use crate::console::show::Prose;
-use crate::node::diagnostics::alarms::ReportedAlarm;
-use crate::proto::diagnostics::alarm::Alarm;
-use crate::proto::diagnostics::alarm::code::{Code, Severity};
+use crate::show::Prose;
+use ringfort_base::id::NodeId;
+use ringfort_node::diagnostics::alarms::ReportedAlarm;
+use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
 
 /// What machines are called.
 pub type Names = BTreeMap<NodeId, String>;
@@ -146,9 +146,9 @@ fn first_sentence(text: &str) -> (&str, &str) {
 #[cfg(test)]
 mod tests {
     use super::{Harm, first_sentence, of};
-    use crate::base::id::NodeId;
-    use crate::proto::diagnostics::alarm::code::Code;
-    use crate::proto::diagnostics::alarm::{Alarm, Finding, Subject, fold};
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::diagnostics::alarm::code::Code;
+    use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Subject, fold};
 
     #[test]
     fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {

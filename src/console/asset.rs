@@ -11,9 +11,9 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use rust_embed::{Embed, EmbeddedFile};
 
-use crate::base::codec;
-use crate::console::page::Refused;
-use crate::http::problem::Problem;
+use crate::page::Refused;
+use ringfort_base::codec;
+use ringfort_http::problem::Problem;
 
 /// How axum matches an asset's path.
 pub const PATH: &str = "/static/{version}/{*file}";
@@ -22,7 +22,7 @@ pub const PATH: &str = "/static/{version}/{*file}";
 const VERSION_CHARS: usize = 12;
 
 #[derive(Embed)]
-#[folder = "static/"]
+#[folder = "../../static/"]
 struct Static;
 
 fn version(file: &EmbeddedFile) -> String {

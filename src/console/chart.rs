@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::console::show;
+use crate::show;
 
 /// Units of the box: wide enough that a step of five seconds in fifteen minutes is several of them.
 const WIDTH: f64 = 900.0;
@@ -221,7 +221,7 @@ fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
     // From the newest back, so that "now" is always among them.
     let instants = plot.instants.iter().enumerate().rev().step_by(every);
     let row = |(index, at): (usize, &u64)| Row {
-        at: crate::base::time::rfc3339(*at),
+        at: ringfort_base::time::rfc3339(*at),
         figures: plot.lines.iter().map(|line| figure(line.values.get(index).copied().flatten())).collect(),
     };
     instants.map(row).collect()

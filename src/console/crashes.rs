@@ -5,15 +5,15 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{page, show};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{crashes, path};
-use crate::node::Node;
-use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
-use crate::proto::diagnostics::crash::{Kind, Report};
-use crate::proto::diagnostics::logline::text;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{crashes, path};
+use ringfort_node::Node;
+use ringfort_node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
+use ringfort_proto::diagnostics::crash::{Kind, Report};
+use ringfort_proto::diagnostics::logline::text;
 
 /// All of them.
 pub const LIST: &str = "/crashes";

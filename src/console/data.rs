@@ -6,13 +6,13 @@ use std::fmt::Write as _;
 use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use crate::base::limits::PAGE_KEY_BYTES_MAX;
-use crate::console::show;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{path, query};
-use crate::node::error::NodeError;
-use crate::proto::kv::key::Key;
+use crate::show;
+use ringfort_base::limits::PAGE_KEY_BYTES_MAX;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{path, query};
+use ringfort_node::error::NodeError;
+use ringfort_proto::kv::key::Key;
 
 pub mod about;
 pub mod buckets;
@@ -210,7 +210,7 @@ mod tests {
         let all: Vec<u8> = (0..=u8::MAX).collect();
         let address = escape(&all);
         assert!(address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"%-._~".contains(&byte)));
-        assert_eq!(crate::http::path::decode(&address), Ok(all));
+        assert_eq!(ringfort_http::path::decode(&address), Ok(all));
         assert_eq!(key_url("a", "key", b"a b+c"), "/data/a/key?k=a%20b%2Bc");
         assert_eq!((bucket_url("new").as_str(), bucket_url("news").as_str()), ("/data/%6eew", "/data/news"));
     }

@@ -3,9 +3,9 @@
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 
-use crate::http::problem::Problem;
-use crate::http::{body, path};
-use crate::node::Node;
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
 
 /// The media type of a form without files.
 const MEDIA_TYPE: &str = "application/x-www-form-urlencoded";

@@ -3,7 +3,7 @@
 use axum::http::Uri;
 use axum::response::Response;
 
-use crate::console::page;
+use crate::page;
 
 pub mod convergence;
 pub mod last;

@@ -14,21 +14,21 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-use crate::base::limits::LIVE_STREAMS_MAX;
-use crate::base::time;
-use crate::console::inside::{convergence, runtime, timeline};
-use crate::console::members::one;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::settings::updates;
-use crate::console::{activity, crashes, logs, members, overview, ring, tasks};
-use crate::http;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::sse;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::diagnostics::series::Range;
-use crate::proto::access::scope::Need;
+use crate::inside::{convergence, runtime, timeline};
+use crate::members::one;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::settings::updates;
+use crate::{activity, crashes, logs, members, overview, ring, tasks};
+use ringfort_base::limits::LIVE_STREAMS_MAX;
+use ringfort_base::time;
+use ringfort_http as http;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::sse;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::series::Range;
+use ringfort_proto::access::scope::Need;
 
 /// Where it is.
 pub const PATH: &str = "/live";

@@ -6,15 +6,15 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::base::redact::Redacted;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, page, show};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::{cookie, path};
-use crate::node::Node;
-use crate::node::access::session::{Session, SignInError};
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, page, show};
+use ringfort_base::redact::Redacted;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::{cookie, path};
+use ringfort_node::Node;
+use ringfort_node::access::session::{Session, SignInError};
 
 /// A one-time link's path, as axum matches it.
 pub const LINK: &str = "/sign-in/link/{code}";

@@ -7,15 +7,15 @@ use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::base::limits::{LOG_ROWS_MAX, LOG_SHOWN_BYTES_MAX};
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::{page, show};
-use crate::http::logs;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::logs::merged::{LineView, LogPage, SilentView};
-use crate::proto::diagnostics::logline::{Level, text};
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::{page, show};
+use ringfort_base::limits::{LOG_ROWS_MAX, LOG_SHOWN_BYTES_MAX};
+use ringfort_http::logs;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::logs::merged::{LineView, LogPage, SilentView};
+use ringfort_proto::diagnostics::logline::{Level, text};
 
 /// The page.
 pub const LOGS: &str = "/logs";

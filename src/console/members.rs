@@ -7,21 +7,21 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::base::id::NodeId;
-use crate::base::limits::MEMBERS_ROWS_MAX;
-use crate::base::listen::EVERYWHERE;
-use crate::base::time;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::{form, page, show};
-use crate::http::problem::Problem;
-use crate::http::query;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::cluster::join::Invitation;
-use crate::node::cluster::members::{DrainView, FiguresView, MemberView};
-use crate::proto::access::scope::Need;
-use crate::proto::control::members::MemberState;
+use crate::form::Form;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::{form, page, show};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::MEMBERS_ROWS_MAX;
+use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::cluster::join::Invitation;
+use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::members::MemberState;
 
 pub mod one;
 

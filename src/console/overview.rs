@@ -5,22 +5,22 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::time;
-use crate::console::alarms::{AlarmView, Harm};
-use crate::console::chart::{Chart, Unit};
-use crate::console::members::Light;
-use crate::console::overview::charts::Slots;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::{alarms, members, page, show};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::cluster::members::{FiguresView, MemberView};
-use crate::node::cluster::ring::Copies;
-use crate::node::diagnostics::activity::Activity;
-use crate::node::diagnostics::series::{Forecast, OperationSample, Range};
-use crate::node::diagnostics::telemetry::OPERATIONS;
-use crate::proto::access::scope::Need;
+use crate::alarms::{AlarmView, Harm};
+use crate::chart::{Chart, Unit};
+use crate::members::Light;
+use crate::overview::charts::Slots;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::{alarms, members, page, show};
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::cluster::members::{FiguresView, MemberView};
+use ringfort_node::cluster::ring::Copies;
+use ringfort_node::diagnostics::activity::Activity;
+use ringfort_node::diagnostics::series::{Forecast, OperationSample, Range};
+use ringfort_node::diagnostics::telemetry::OPERATIONS;
+use ringfort_proto::access::scope::Need;
 
 mod charts;
 

@@ -21,20 +21,20 @@ use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
-use crate::console::{live, show};
-use crate::http::gate::Peer;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::http::route::RefusedRequest;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::cluster::survival::Survives;
-use crate::node::diagnostics::rescue::Rescue;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::alarm::Alarm;
-use crate::proto::diagnostics::alarm::code::Severity;
+use crate::{live, show};
+use ringfort_http::gate::Peer;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::route::RefusedRequest;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::cluster::survival::Survives;
+use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::alarm::code::Severity;
 
 /// A page's answer.
 pub type Answer = Result<Response, Refused>;

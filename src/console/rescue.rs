@@ -9,15 +9,15 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
-use crate::console::page::{Refused, Theme, Visit};
-use crate::console::{asset, crashes, logs, page, show, support};
-use crate::http::problem::Problem;
-use crate::http::rescue::RouteSet;
-use crate::http::route::{RefusedRequest, Route};
-use crate::node::access::Caller;
-use crate::node::diagnostics::doctor::Verdict;
-use crate::node::diagnostics::rescue::Rescue;
-use crate::proto::access::scope::Need;
+use crate::page::{Refused, Theme, Visit};
+use crate::{asset, crashes, logs, page, show, support};
+use ringfort_http::problem::Problem;
+use ringfort_http::rescue::RouteSet;
+use ringfort_http::route::{RefusedRequest, Route};
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::doctor::Verdict;
+use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_proto::access::scope::Need;
 
 pub mod login;
 pub mod pages;
@@ -45,7 +45,7 @@ pub const TABS: [Tab; 4] = [
 ];
 
 /// Every page, and what it needs.
-const ROUTES: &[Route<Rescue>] = &[
+static ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", asset::PATH, Need::Nothing, "Style and icons of the console", || get(asset::show)),
     Route::new("GET", OVERVIEW, Need::Observe, "What happened, and how to go on", || get(pages::overview)),
     Route::new("POST", AGAIN, Need::Operate, "Try a worker now", || post(pages::again)),

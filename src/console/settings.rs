@@ -2,10 +2,10 @@
 
 use axum::response::Response;
 
-use crate::console::form::Form;
-use crate::console::page;
-use crate::http::problem::Problem;
-use crate::proto::access::scope::Scope;
+use crate::form::Form;
+use crate::page;
+use ringfort_http::problem::Problem;
+use ringfort_proto::access::scope::Scope;
 
 pub mod audit;
 pub mod backups;

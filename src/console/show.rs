@@ -7,8 +7,8 @@ use std::fmt;
 use askama::filters::{Html, HtmlSafe, escape};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::base::time;
-use crate::proto::diagnostics::logline::text;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::logline::text;
 
 /// Units of a size, each 1024 times the one before.
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];

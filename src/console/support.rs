@@ -4,15 +4,15 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, page, show};
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::diagnostics::bundle::history::Step;
-use crate::node::diagnostics::bundle::{BundleOptions, BundleView};
-use crate::node::error::NodeError;
-use crate::proto::access::scope::Need;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, page, show};
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::bundle::history::Step;
+use ringfort_node::diagnostics::bundle::{BundleOptions, BundleView};
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::scope::Need;
 
 /// The page, and its button.
 pub const PATH: &str = "/support";

@@ -4,16 +4,16 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{page, show};
-use crate::http::path;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::node::tasks::TaskAction;
-use crate::node::tasks::ledger::RunsView;
-use crate::node::tasks::view::{ProgramView, RunView, TaskView};
-use crate::proto::access::scope::Need;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_http::path;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::tasks::TaskAction;
+use ringfort_node::tasks::ledger::RunsView;
+use ringfort_node::tasks::view::{ProgramView, RunView, TaskView};
+use ringfort_proto::access::scope::Need;
 
 pub const LIST: &str = "/tasks";
 pub const ONE: &str = "/tasks/{name}";

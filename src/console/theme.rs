@@ -3,11 +3,11 @@
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, header};
 
-use crate::console::form::Form;
-use crate::console::page::{Answer, THEME_COOKIE, Theme};
-use crate::console::{form, page};
-use crate::http::problem::Problem;
-use crate::node::Node;
+use crate::form::Form;
+use crate::page::{Answer, THEME_COOKIE, Theme};
+use crate::{form, page};
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
 
 /// `POST /theme`.
 pub async fn choose(State(node): State<Node>, request: Request) -> Answer {

@@ -7,9 +7,9 @@ use std::io;
 use axum::http::{HeaderMap, StatusCode, header};
 use tokio::sync::mpsc;
 
-use crate::http::problem::Problem;
-use crate::node::kv::import::Pieces;
-use crate::node::worker;
+use ringfort_http::problem::Problem;
+use ringfort_node::kv::import::Pieces;
+use ringfort_node::worker;
 
 /// Bytes of a part's head, and of a field before the file.
 const PART_BYTES_MAX: usize = 4 * 1024;
@@ -176,7 +176,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::{Fields, Upload, boundary};
-    use crate::http::problem::Problem;
+    use ringfort_http::problem::Problem;
 
     /// Sends a body in pieces of this many bytes.
     async fn upload(body: &[u8], piece_bytes: usize) -> (Result<Fields, Problem>, Vec<u8>, bool) {

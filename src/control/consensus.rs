@@ -4,7 +4,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::proto::control::{Applied, Command, Refused, State};
+use ringfort_proto::control::{Applied, Command, Refused, State};
 
 /// Why a command did not take effect, or may not have.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -13,25 +13,25 @@ use openraft::{Config, EmptyNode, Raft, RaftMetrics, RaftState, ServerState, Sna
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
-use crate::base::exit::Exit;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::lane::{LaneError, Link, Network, RaftLane};
+use crate::log::Log;
+use crate::machine::{Machine, View};
+use crate::match_index::Matched;
+use crate::message::{Request, Response, Role, Status};
+use crate::snapshot;
+use crate::snapshot::Writer;
+use crate::types::{Ballot, Id, Members, Types};
+use ringfort_base::exit::Exit;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_LEASE_INNER, CONTROL_LOG_KEEP, CONTROL_PIECE_BYTES,
     CONTROL_PIECE_WAIT, CONTROL_PROPOSALS_MAX, CONTROL_SNAPSHOT_BYTES, CONTROL_VOTE_WAIT,
 };
-use crate::base::{exit, rng, tasks, time};
-use crate::control::lane::{LaneError, Link, Network, RaftLane};
-use crate::control::log::Log;
-use crate::control::machine::{Machine, View};
-use crate::control::match_index::Matched;
-use crate::control::message::{Request, Response, Role, Status};
-use crate::control::snapshot;
-use crate::control::snapshot::Writer;
-use crate::control::types::{Ballot, Id, Members, Types};
-use crate::proto::cluster::durability::VoteGuard;
-use crate::proto::control::election::ElectionTimer;
-use crate::store::journal::writer::OnPoison;
-use crate::store::journal::{JournalError, Report, recovery};
+use ringfort_base::{exit, rng, tasks, time};
+use ringfort_proto::cluster::durability::VoteGuard;
+use ringfort_proto::control::election::ElectionTimer;
+use ringfort_store::journal::writer::OnPoison;
+use ringfort_store::journal::{JournalError, Report, recovery};
 
 mod handle;
 mod keeper;

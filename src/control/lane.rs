@@ -18,14 +18,14 @@ use openraft::raft::{
 use openraft::{AnyError, EmptyNode, RaftNetwork, RaftNetworkFactory, SnapshotSegmentId};
 use tokio::sync::watch;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::CONTROL_HEARTBEAT;
-use crate::base::time;
-use crate::control::machine::View;
-use crate::control::match_index::Matched;
-use crate::control::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
-use crate::control::types::{Ballot, Id, Line, Types};
+use crate::machine::View;
+use crate::match_index::Matched;
+use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
+use crate::types::{Ballot, Id, Line, Types};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::CONTROL_HEARTBEAT;
+use ringfort_base::time;
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

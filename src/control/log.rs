@@ -18,16 +18,16 @@ use openraft::{AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, St
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::base::limits::{CONTROL_LINES_BYTES, CONTROL_SPACE_RETRY, FIRST_SEGMENT_BYTES};
-use crate::base::time;
-use crate::control::log::kept::LogCache;
-use crate::control::log::record::{Base, Record};
-use crate::control::match_index::Matched;
-use crate::control::types::{Ballot, Id, Members, Types};
-use crate::store::disk::FsDisk;
-use crate::store::journal::recovery::Birth;
-use crate::store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
-use crate::store::journal::{JournalError, Position, Report, Sizes, recovery, writer};
+use crate::log::kept::LogCache;
+use crate::log::record::{Base, Record};
+use crate::match_index::Matched;
+use crate::types::{Ballot, Id, Members, Types};
+use ringfort_base::limits::{CONTROL_LINES_BYTES, CONTROL_SPACE_RETRY, FIRST_SEGMENT_BYTES};
+use ringfort_base::time;
+use ringfort_store::disk::FsDisk;
+use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
+use ringfort_store::journal::{JournalError, Position, Report, Sizes, recovery, writer};
 
 pub mod kept;
 pub mod record;

@@ -15,12 +15,12 @@ use openraft::{
 };
 use tokio::sync::watch;
 
-use crate::control::match_index::Matched;
-use crate::control::snapshot;
-use crate::control::snapshot::Writer;
-use crate::control::types::{Id, MembershipEntry, Outcome, Types};
-use crate::proto::access::audit;
-use crate::proto::control::State;
+use crate::match_index::Matched;
+use crate::snapshot;
+use crate::snapshot::Writer;
+use crate::types::{Id, MembershipEntry, Outcome, Types};
+use ringfort_proto::access::audit;
+use ringfort_proto::control::State;
 
 type Failed = StorageError<u64>;
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use crate::control::types::{Ballot, Id, Members};
+use crate::types::{Ballot, Id, Members};
 
 pub struct Matched {
     me: u64,
@@ -163,8 +163,8 @@ mod tests {
     use std::time::Duration;
 
     use super::Matched;
-    use crate::base::time;
-    use crate::control::types::{Ballot, Id, Members};
+    use crate::types::{Ballot, Id, Members};
+    use ringfort_base::time;
 
     const LEAD: Ballot = Ballot { term: 3, node: 1, committed: true };
 

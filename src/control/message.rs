@@ -3,11 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::codec::Blob;
-use crate::base::limits::CONTROL_WORD_BYTES_MAX;
-use crate::control::types::{Ballot, Id, Line, Members, MembershipEntry};
-use crate::proto::control::{Applied, Refused};
+use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
+use ringfort_base::codec;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::CONTROL_WORD_BYTES_MAX;
+use ringfort_proto::control::{Applied, Refused};
 
 /// The format: a new variant is no new format.
 const VERSION: u8 = 2;

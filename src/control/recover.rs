@@ -11,23 +11,23 @@ use std::time::Duration;
 
 use openraft::{Entry, EntryPayload};
 
-use crate::base::codec::DecodeError;
-use crate::base::id::NodeId;
-use crate::base::{rng, time};
-use crate::control::lane::{LaneError, RaftLane};
-use crate::control::log::SIZES;
-use crate::control::log::kept::LogCache;
-use crate::control::log::record::Record;
-use crate::control::message::{Request, RequestFrame, Response, ResponseFrame, Status};
-use crate::control::snapshot;
-use crate::control::snapshot::Snapshot;
-use crate::control::types::{Ballot, Content, Id, Line, Members, MembershipEntry, Types};
-use crate::proto::control;
-use crate::proto::control::recovery::Recovery;
-use crate::proto::control::{Command, State};
-use crate::store::disk::FsDisk;
-use crate::store::journal::recovery::Birth;
-use crate::store::journal::{JournalError, Report, recovery, salvage, superblock};
+use crate::lane::{LaneError, RaftLane};
+use crate::log::SIZES;
+use crate::log::kept::LogCache;
+use crate::log::record::Record;
+use crate::message::{Request, RequestFrame, Response, ResponseFrame, Status};
+use crate::snapshot;
+use crate::snapshot::Snapshot;
+use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry, Types};
+use ringfort_base::codec::DecodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::{rng, time};
+use ringfort_proto::control;
+use ringfort_proto::control::recovery::Recovery;
+use ringfort_proto::control::{Command, State};
+use ringfort_store::disk::FsDisk;
+use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::{JournalError, Report, recovery, salvage, superblock};
 
 /// Entries by which a new beginning is ahead of everything that was known: more than any log will have.
 const AHEAD: u64 = 1 << 40;

@@ -11,12 +11,12 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use crate::base::codec;
-use crate::base::codec::DecodeError;
-use crate::control::types::{Id, MembershipEntry};
-use crate::proto::control::State;
-use crate::store::data_dir;
-use crate::store::journal::JournalError;
+use crate::types::{Id, MembershipEntry};
+use ringfort_base::codec;
+use ringfort_base::codec::DecodeError;
+use ringfort_proto::control::State;
+use ringfort_store::data_dir;
+use ringfort_store::journal::JournalError;
 
 /// Its name in the directory of the control journal.
 pub const NAME: &str = "snapshot";
@@ -186,8 +186,8 @@ mod tests {
     use std::sync::mpsc;
 
     use super::{Writer, encode, read};
-    use crate::control::types::{Id, MembershipEntry};
-    use crate::proto::control::State;
+    use crate::types::{Id, MembershipEntry};
+    use ringfort_proto::control::State;
 
     #[tokio::test]
     async fn an_older_snapshot_does_not_replace_a_newer_one() {

@@ -11,9 +11,9 @@ use openraft::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::base::limits::CONTROL_MEMBERS_MAX;
-use crate::proto::control::{Applied, Command, Refused};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::CONTROL_MEMBERS_MAX;
+use ringfort_proto::control::{Applied, Command, Refused};
 
 /// The types of our group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

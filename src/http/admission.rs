@@ -13,11 +13,11 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::proto::access::credential::Credential;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::admission::Permit;
+use ringfort_proto::access::credential::Credential;
 
 pub mod download;
 

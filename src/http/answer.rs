@@ -10,11 +10,11 @@ use axum::response::IntoResponse;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
-use crate::http::connection::Exchange;
-use crate::http::connections::ConnectionTable;
-use crate::http::problem::Problem;
-use crate::node::error::NodeError;
+use crate::connection::Exchange;
+use crate::connections::ConnectionTable;
+use crate::problem::Problem;
+use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
+use ringfort_node::error::NodeError;
 
 /// The body of an answer.
 pub struct Answer {

@@ -13,13 +13,13 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::base::limits::{BODY_BYTES_PER_S_MIN, BODY_GRACE, BODY_STALL_TIMEOUT, DOCUMENT_BYTES_MAX, JSON_DEPTH_MAX};
-use crate::base::time;
-use crate::http::problem::{BUSY, Problem};
-use crate::node::diagnostics::drill;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::node::{Node, worker};
+use crate::problem::{BUSY, Problem};
+use ringfort_base::limits::{BODY_BYTES_PER_S_MIN, BODY_GRACE, BODY_STALL_TIMEOUT, DOCUMENT_BYTES_MAX, JSON_DEPTH_MAX};
+use ringfort_base::time;
+use ringfort_node::diagnostics::drill;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::admission::Permit;
+use ringfort_node::{Node, worker};
 
 /// Pieces of a streamed body waiting for a slow consumer.
 const PIECES_AHEAD: usize = 4;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::base::limits::{ANSWER_BYTES_PER_S_MIN, ANSWER_PATIENCE, ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
-use crate::base::time;
+use ringfort_base::limits::{ANSWER_BYTES_PER_S_MIN, ANSWER_PATIENCE, ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
+use ringfort_base::time;
 
 /// Why a connection has to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -223,8 +223,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{OpenConnection, Overstayed};
-    use crate::base::limits::{ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
-    use crate::base::time;
+    use ringfort_base::limits::{ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
+    use ringfort_base::time;
 
     #[test]
     fn rest_has_an_end_and_work_has_none() {

@@ -10,11 +10,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::base::limits::{
+use crate::connection::OpenConnection;
+use ringfort_base::limits::{
     ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE, ANSWERS_WAITING_MAX, CONNECTIONS_PER_ADDRESS_MAX,
 };
-use crate::base::time;
-use crate::http::connection::OpenConnection;
+use ringfort_base::time;
 
 /// Of all connections, the share that makes room at once: choosing them means looking at all.
 const LEAVE_AT_ONCE: usize = 64;
@@ -202,7 +202,7 @@ mod tests {
     use std::net::IpAddr;
 
     use super::{ConnectionTable, Origin};
-    use crate::base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, CONNECTIONS_PER_ADDRESS_MAX};
+    use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, CONNECTIONS_PER_ADDRESS_MAX};
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()

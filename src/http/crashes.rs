@@ -1,12 +1,12 @@
 //! Parses the URL query that filters crash reports, for both the API and the console.
 
-use crate::base::time;
-use crate::http::logs;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::diagnostics::crashes::view::CrashQuery;
-use crate::proto::diagnostics::crash::Kind;
-use crate::proto::diagnostics::crash::filter::{Filter, Search};
+use crate::logs;
+use crate::problem::Problem;
+use crate::query::Query;
+use ringfort_base::time;
+use ringfort_node::diagnostics::crashes::view::CrashQuery;
+use ringfort_proto::diagnostics::crash::Kind;
+use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
 
 /// Names of the parameters.
 pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "regex"];
@@ -52,8 +52,8 @@ fn at_ms(text: &str, of_day_ms: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::{DAY_MS, at_ms, read};
-    use crate::http::query::Query;
-    use crate::proto::diagnostics::crash::Kind;
+    use crate::query::Query;
+    use ringfort_proto::diagnostics::crash::Kind;
 
     #[test]
     fn a_day_is_meant_whole_and_an_instant_as_it_is() {

@@ -3,8 +3,8 @@
 
 use std::time::Instant;
 
-use crate::base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
-use crate::base::time;
+use ringfort_base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
+use ringfort_base::time;
 
 /// ```text
 /// length (3) ‖ type (1) ‖ flags (1) ‖ stream (4)
@@ -93,8 +93,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{Count, Frames, PING, SETTINGS};
-    use crate::base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
-    use crate::base::time;
+    use ringfort_base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
+    use ringfort_base::time;
 
     const DATA: u8 = 0;
     const HEADERS: u8 = 1;

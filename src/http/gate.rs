@@ -13,19 +13,19 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use crate::base::limits::NODES_TOLD_MAX;
-use crate::base::{flight, time};
-use crate::http::problem::{Problem, ProblemNote};
-use crate::http::route::{Direct, RefusedRequest, Route, Row, Table};
-use crate::http::{admission, cookie, cors, host, origin, reach};
-use crate::node::Node;
-use crate::node::access::{BadToken, Caller};
-use crate::node::diagnostics::drill;
-use crate::node::diagnostics::telemetry::Operation;
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::alarm::judge::TokenRefusal;
-use crate::proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use crate::problem::{Problem, ProblemNote};
+use crate::route::{Direct, RefusedRequest, Route, Row, Table};
+use crate::{admission, cookie, cors, host, origin, reach};
+use ringfort_base::limits::NODES_TOLD_MAX;
+use ringfort_base::{flight, time};
+use ringfort_node::Node;
+use ringfort_node::access::{BadToken, Caller};
+use ringfort_node::diagnostics::drill;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::alarm::judge::TokenRefusal;
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
 /// Milliseconds since the node had contact with the control plane, at least; there where that is longer than it should be.
 const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
@@ -402,7 +402,7 @@ mod tests {
     use axum::http::StatusCode;
 
     use super::fault_of;
-    use crate::proto::diagnostics::alarm::rejections::Fault;
+    use ringfort_proto::diagnostics::alarm::rejections::Fault;
 
     #[test]
     fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {

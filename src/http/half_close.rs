@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::base::limits::LINGER_TIMEOUT;
+use ringfort_base::limits::LINGER_TIMEOUT;
 
 /// Long enough for TCP to resend a lost FIN, and shorter than the usual timeouts of clients.
 const WINDOW: Duration = Duration::from_millis(500);

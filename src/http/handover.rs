@@ -13,7 +13,7 @@ use rustix::net::{
     SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 
-use crate::base::memory;
+use ringfort_base::memory;
 
 /// Names both ends to a process that is started.
 pub const LISTENERS: &str = "RINGFORT_LISTENERS";

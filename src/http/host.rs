@@ -10,11 +10,11 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
-use crate::base::time;
-use crate::http::gate::Peer;
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use crate::gate::Peer;
+use crate::problem::Problem;
+use ringfort_base::time;
+use ringfort_node::Node;
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
 /// Letters of a host and its port: the longest name of DNS, and a colon with five digits.
 const LETTERS_MAX: usize = 259;

@@ -11,10 +11,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use crate::http::problem::Problem;
-use crate::node::error::NodeError;
-use crate::node::kv::import::ImportProgress;
-use crate::node::worker;
+use crate::problem::Problem;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::import::ImportProgress;
+use ringfort_node::worker;
 
 const NDJSON: &str = "application/x-ndjson";
 

@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-use crate::base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
-use crate::http::connection::OpenConnection;
-use crate::http::frames::Frames;
-use crate::http::framing::Framing;
-use crate::http::{half_close, malformed};
+use crate::connection::OpenConnection;
+use crate::frames::Frames;
+use crate::framing::Framing;
+use crate::{half_close, malformed};
+use ringfort_base::limits::{HEAD_READ_TIMEOUT, LINGER_TIMEOUT};
 
 /// Bytes thrown away at a time.
 const WASTE_BYTES: usize = 16 * 1024;
@@ -270,8 +270,8 @@ mod tests {
     use tokio::sync::watch;
 
     use super::Lingering;
-    use crate::base::time;
-    use crate::http::connection::OpenConnection;
+    use crate::connection::OpenConnection;
+    use ringfort_base::time;
 
     struct Line {
         client: DuplexStream,

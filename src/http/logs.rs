@@ -1,15 +1,15 @@
 //! Parses the URL query that filters the log, for both the API and the console.
 
-use crate::base::id::NodeId;
-use crate::base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES};
-use crate::base::time;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::logs::merged::LogQuery;
-use crate::proto::diagnostics::logline::filter::Search;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Key, Level};
+use crate::problem::Problem;
+use crate::query::Query;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES};
+use ringfort_base::time;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::logs::merged::LogQuery;
+use ringfort_proto::diagnostics::logline::filter::Search;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::logline::{Key, Level};
 
 /// Names of the parameters.
 pub const PARAMETERS: [&str; 9] = ["node", "level", "target", "text", "regex", "since", "until", "after", "before"];
@@ -101,7 +101,7 @@ pub fn now() -> Key {
 #[cfg(test)]
 mod tests {
     use super::at_ms;
-    use crate::base::time;
+    use ringfort_base::time;
 
     #[test]
     fn an_instant_is_written_as_people_do() {

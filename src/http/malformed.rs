@@ -3,9 +3,9 @@
 
 use axum::http::StatusCode;
 
-use crate::base::limits::HEAD_BYTES_MAX;
-use crate::http::problem;
-use crate::http::problem::Problem;
+use crate::problem;
+use crate::problem::Problem;
+use ringfort_base::limits::HEAD_BYTES_MAX;
 
 /// hyper's own number.
 const FIELDS_MAX: usize = 100;

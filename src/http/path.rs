@@ -3,8 +3,8 @@
 
 use percent_encoding::percent_decode_str;
 
-use crate::http::problem::Problem;
-use crate::proto::kv::key::Key;
+use crate::problem::Problem;
+use ringfort_proto::kv::key::Key;
 
 /// `/v1/kv/` and what follows.
 const KV: &str = "/v1/kv/";
@@ -29,7 +29,7 @@ pub fn bucket_and_key_of_where(path: &str) -> Result<(String, Key), Problem> {
 
 fn split(rest: &str) -> Result<(String, Key), Problem> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-    let key = Key::new(decode(key)?).map_err(crate::node::error::NodeError::from)?;
+    let key = Key::new(decode(key)?).map_err(ringfort_node::error::NodeError::from)?;
     Ok((decode_text(bucket)?, key))
 }
 

@@ -5,13 +5,13 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value};
 
-use crate::base::{codec, rng};
-use crate::node::access::session::SignInError;
-use crate::node::error::NodeError;
-use crate::proto::control::Refused;
-use crate::proto::kv::key::KeyError;
-use crate::proto::kv::object::apply::Refusal;
-use crate::proto::tasks::TaskError;
+use ringfort_base::{codec, rng};
+use ringfort_node::access::session::SignInError;
+use ringfort_node::error::NodeError;
+use ringfort_proto::control::Refused;
+use ringfort_proto::kv::key::KeyError;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::tasks::TaskError;
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";

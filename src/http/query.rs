@@ -2,10 +2,10 @@
 
 use axum::http::Uri;
 
-use crate::base::limits::TTL_MS_MAX;
-use crate::base::time;
-use crate::http::path;
-use crate::http::problem::Problem;
+use crate::path;
+use crate::problem::Problem;
+use ringfort_base::limits::TTL_MS_MAX;
+use ringfort_base::time;
 
 /// The parameters of a request.
 #[derive(Debug, Default)]

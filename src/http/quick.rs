@@ -13,11 +13,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
-use crate::http::answer::Answer;
-use crate::http::connection::Overstayed;
-use crate::http::server::{Conversation, asked_to_stop};
-use crate::http::{half_close, simple};
+use crate::answer::Answer;
+use crate::connection::Overstayed;
+use crate::server::{Conversation, asked_to_stop};
+use crate::{half_close, simple};
+use ringfort_base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
 
 /// Read at once: most requests of devices with their values.
 const READ_BYTES: usize = 8 * 1024;

@@ -3,9 +3,9 @@
 
 use axum::http::Uri;
 
-use crate::http::problem::Problem;
-use crate::http::{path, query};
-use crate::node::access::Caller;
+use crate::problem::Problem;
+use crate::{path, query};
+use ringfort_node::access::Caller;
 
 /// Which data a request touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,8 +55,8 @@ pub fn check(caller: &Caller, touches: Touches, uri: &Uri) -> Result<(), Problem
 #[cfg(test)]
 mod tests {
     use super::{Touches, check};
-    use crate::node::access::Caller;
-    use crate::proto::access::rights::Area;
+    use ringfort_node::access::Caller;
+    use ringfort_proto::access::rights::Area;
 
     fn status(only: &[&str], touches: Touches, uri: &str) -> u16 {
         let only = only.iter().map(|text| Area::parse(text).unwrap()).collect();

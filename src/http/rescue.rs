@@ -9,14 +9,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Router, middleware};
 
-use crate::base::limits::RESCUE_RETRY_AFTER_S;
-use crate::http::gate::Peer;
-use crate::http::problem::Problem;
-use crate::http::route::{RefusedRequest, Route};
-use crate::http::{cookie, gate, host, route};
-use crate::node::access::Caller;
-use crate::node::diagnostics::rescue::Rescue;
-use crate::proto::access::scope::Need;
+use crate::gate::Peer;
+use crate::problem::Problem;
+use crate::route::{RefusedRequest, Route};
+use crate::{cookie, gate, host, route};
+use ringfort_base::limits::RESCUE_RETRY_AFTER_S;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_proto::access::scope::Need;
 
 /// How a face answers what is refused in front of its handlers.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;

@@ -12,14 +12,14 @@ use axum::{Router, middleware};
 use futures_util::future::BoxFuture;
 use tower_service::Service;
 
-use crate::http::gate;
-use crate::http::gate::Gate;
-use crate::http::problem::Problem;
-use crate::http::reach::Touches;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::diagnostics::telemetry::Operation;
-use crate::proto::access::scope::Need;
+use crate::gate;
+use crate::gate::Gate;
+use crate::problem::Problem;
+use crate::reach::Touches;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_proto::access::scope::Need;
 
 /// One row of the table. `S` is the door of its handlers: a node, or the rescue console of one.
 pub struct Route<S: 'static = Node> {

@@ -26,25 +26,25 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::base::limits::{
+use crate::answer::Answer;
+use crate::connection::{OpenConnection, Overstayed};
+use crate::connections::{ConnectionSlot, ConnectionTable};
+use crate::gate::Peer;
+use crate::lingering_close::Lingering;
+use crate::problem::Problem;
+use crate::route::Faces;
+use crate::tls::Tls;
+use crate::{answer, cors, handover, quick, tls};
+use ringfort_base::limits::{
     ANSWER_PATIENCE, CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, H2_CONNECTION_WINDOW_BYTES, H2_ERRORS_MAX,
     H2_PIECE_BYTES, H2_RESETS_MAX, H2_STREAM_WINDOW_BYTES, H2_STREAMS_MAX, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
     KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, LISTEN_QUEUE, OPEN_FILES_RESERVE, OWNER_CONNECTIONS_MAX, SEND_BUFFER_BYTES,
     SHUTDOWN_GRACE,
 };
-use crate::base::listen::Listen;
-use crate::base::{open_files, pulse, time};
-use crate::http::answer::Answer;
-use crate::http::connection::{OpenConnection, Overstayed};
-use crate::http::connections::{ConnectionSlot, ConnectionTable};
-use crate::http::gate::Peer;
-use crate::http::lingering_close::Lingering;
-use crate::http::problem::Problem;
-use crate::http::route::Faces;
-use crate::http::tls::Tls;
-use crate::http::{answer, cors, handover, quick, tls};
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_base::listen::Listen;
+use ringfort_base::{open_files, pulse, time};
+use ringfort_node::{Node, worker};
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
 /// A wait after `accept` failed, as with too many open files: trying again at once would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -8,8 +8,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use bytes::{Buf, BytesMut};
 use httparse::EMPTY_HEADER;
 
-use crate::base::limits::HEAD_BYTES_MAX;
-use crate::http::framing::LINE_BYTES;
+use crate::framing::LINE_BYTES;
+use ringfort_base::limits::HEAD_BYTES_MAX;
 
 /// How one begins.
 const BEGINS: [&[u8]; 3] = [b"GET /v1/kv/", b"PUT /v1/kv/", b"DELETE /v1/kv/"];

@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::base::limits::HANDSHAKE_TIMEOUT;
-use crate::http::connection::OpenConnection;
-use crate::http::lingering_close::Lingering;
+use crate::connection::OpenConnection;
+use crate::lingering_close::Lingering;
+use ringfort_base::limits::HANDSHAKE_TIMEOUT;
 
 /// The first byte of every TLS connection: a record with a handshake message in it.
 const HANDSHAKE_RECORD: u8 = 0x16;

@@ -18,8 +18,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::base::limits::TASK_TEXT_BYTES_MAX;
-use crate::net::resolve;
+use crate::resolve;
+use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 
 /// For a connection, and again for its handshake; then another node tries.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 
-use crate::base::limits::CONNECTIONS_LIST_BYTES_MAX;
+use ringfort_base::limits::CONNECTIONS_LIST_BYTES_MAX;
 
 /// The kernel's lists of connections.
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::IpAddr;
 
-use crate::base::limits::NEIGHBOURS_BYTES_MAX;
+use ringfort_base::limits::NEIGHBOURS_BYTES_MAX;
 
 /// The kernel's list of IPv4 neighbours.
 const LIST: &str = "/proc/net/arp";

@@ -17,23 +17,25 @@ use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{ARRIVAL_TIMEOUT, COURIERS_MAX, GUESTS_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, TWIN_REMEMBERED};
-use crate::base::rng;
-use crate::net::peer::arrive::Arrivals;
-use crate::net::peer::call::PendingCall;
-use crate::net::peer::count::{Count, Counters};
-use crate::net::peer::cut::Cuts;
-use crate::net::peer::lane::{OutLane, PerLane};
-use crate::net::peer::lives::Lives;
-use crate::net::peer::serve::InLane;
-use crate::net::peer::stream::Ended;
-use crate::net::peer::trouble::Trouble;
-use crate::net::peer::twins::DuplicateNode;
-use crate::net::task::Tasks;
-use crate::net::tls::{PeerIdentity, PeerTls};
-use crate::net::wire::Lane;
-use crate::net::wire::hello::{Life, VERSIONS, Versions};
+use crate::peer::arrive::Arrivals;
+use crate::peer::call::PendingCall;
+use crate::peer::count::{Count, Counters};
+use crate::peer::cut::Cuts;
+use crate::peer::lane::{OutLane, PerLane};
+use crate::peer::lives::Lives;
+use crate::peer::serve::InLane;
+use crate::peer::stream::Ended;
+use crate::peer::trouble::Trouble;
+use crate::peer::twins::DuplicateNode;
+use crate::task::Tasks;
+use crate::tls::{PeerIdentity, PeerTls};
+use crate::wire::Lane;
+use crate::wire::hello::{Life, VERSIONS, Versions};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
+    ARRIVAL_TIMEOUT, COURIERS_MAX, GUESTS_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, TWIN_REMEMBERED,
+};
+use ringfort_base::rng;
 
 mod arrive;
 mod call;

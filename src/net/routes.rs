@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::base::limits::ROUTES_BYTES_MAX;
+use ringfort_base::limits::ROUTES_BYTES_MAX;
 
 /// The kernel's main table of IPv4 routes.
 const TABLE: &str = "/proc/net/route";

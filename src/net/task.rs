@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::base::exit::Exit;
-use crate::base::tasks::Metered;
-use crate::base::{exit, tasks};
+use ringfort_base::exit::Exit;
+use ringfort_base::tasks::Metered;
+use ringfort_base::{exit, tasks};
 
 /// Tasks that end together.
 #[derive(Clone)]

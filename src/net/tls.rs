@@ -20,10 +20,10 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::base::checksum;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::redact::Redacted;
-use crate::proto::access::certificate;
+use ringfort_base::checksum;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::redact::Redacted;
+use ringfort_proto::access::certificate;
 
 /// What both sides say they speak (ALPN), so that nobody is led here who meant to speak something else.
 const PROTOCOL: &[u8] = b"ringfort-peer";

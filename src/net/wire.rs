@@ -15,8 +15,8 @@
 //! The checksum detects corruption before encryption, which TLS cannot. This layout never changes for Hello and
 //! Refusal, so any two releases can tell each other why they are incompatible.
 
-use crate::base::checksum;
-use crate::base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
+use ringfort_base::checksum;
+use ringfort_base::limits::{PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
 pub mod decode;
 pub mod hello;

@@ -1,25 +1,25 @@
 //! Access control identifies callers and manages tokens and users. An API token has 256 random bits and is stored as
 //! its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope` alone decides what a scope allows.
-//! [`crate::node::access::session`] signs people in.
+//! [`crate::access::session`] signs people in.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec, rng, time};
-use crate::control::consensus::Consensus as _;
-use crate::node::Node;
-use crate::node::cluster::invites::Invites;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::{By, Via};
-use crate::proto::access::credential::Credential;
-use crate::proto::access::maker::Maker;
-use crate::proto::access::rights::{Area, Rights};
-use crate::proto::access::scope::{Need, Scope};
-use crate::proto::access::{rights, scope};
-use crate::proto::control::{Applied, Command, Refused, SessionKey, State, Token};
+use crate::Node;
+use crate::cluster::invites::Invites;
+use crate::error::NodeError;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::credential::Credential;
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::access::rights::{Area, Rights};
+use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::access::{rights, scope};
+use ringfort_proto::control::{Applied, Command, Refused, SessionKey, State, Token};
 
 pub mod audit;
 pub mod certificate;

@@ -2,16 +2,16 @@
 //! `proto::cluster` makes their decisions.
 
 pub mod announce;
-pub(in crate::node) mod clock;
-pub(in crate::node) mod control_contact;
-pub(in crate::node) mod damaged_files;
+pub(crate) mod clock;
+pub(crate) mod control_contact;
+pub(crate) mod damaged_files;
 pub mod durability;
 pub mod find;
 pub mod handoff;
 pub mod hints;
 pub mod invites;
 pub mod join;
-pub(in crate::node) mod links;
+pub(crate) mod links;
 pub mod locate;
 pub mod members;
 pub mod peers;

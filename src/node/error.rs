@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::control::consensus::ProposeError;
-use crate::proto::cluster::member::view::MayReturn;
-use crate::proto::control::Refused;
-use crate::proto::kv::causal::token::BadContext;
-use crate::proto::kv::key::KeyError;
-use crate::proto::kv::object::BadContentType;
-use crate::proto::kv::object::apply::Refusal;
-use crate::proto::tasks::TaskError;
-use crate::store::partition::StoreError;
+use ringfort_base::id::NodeId;
+use ringfort_control::consensus::ProposeError;
+use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::control::Refused;
+use ringfort_proto::kv::causal::token::BadContext;
+use ringfort_proto::kv::key::KeyError;
+use ringfort_proto::kv::object::BadContentType;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::tasks::TaskError;
+use ringfort_store::partition::StoreError;
 
 /// Why the door refuses.
 #[derive(Debug, thiserror::Error)]

@@ -4,11 +4,11 @@
 pub mod admission;
 pub mod backup;
 pub mod buckets;
-pub(in crate::node) mod catch_ups;
-pub(in crate::node) mod coordinator;
+pub(crate) mod catch_ups;
+pub(crate) mod coordinator;
 pub mod edits;
 pub mod export;
 pub mod import;
 pub mod list;
-pub(in crate::node) mod replica;
+pub(crate) mod replica;
 pub mod requests;

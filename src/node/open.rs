@@ -11,66 +11,66 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use crate::base::checksum::HmacKey;
-use crate::base::exit::Exit;
-use crate::base::flight::{Stage, WorkerIdentity};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{LOCK_PATIENCE, NODE_WEIGHT_DEFAULT};
-use crate::base::listen::with_port;
-use crate::base::redact::Redacted;
-use crate::base::{flight, rng, time};
-use crate::control::consensus::{Consensus as _, ProposeError};
-use crate::control::group;
-use crate::control::group::Group;
-use crate::control::lane::RaftLane;
-use crate::net::peer::{Inbox, Peers, Settings};
-use crate::net::tls::PeerIdentity;
-use crate::net::wire::hello::Life;
-use crate::node::access::certificate::Authority;
-use crate::node::access::refusals::Refusals;
-use crate::node::access::session::SignIns;
-use crate::node::cluster::announce::{Declaration, Reached};
-use crate::node::cluster::clock::WallClock;
-use crate::node::cluster::durability::{DurabilityState, Opened};
-use crate::node::cluster::join::{Applicant, JoinError};
-use crate::node::cluster::peers::{Lanes, Post, Way};
-use crate::node::cluster::{damaged_files, join};
-use crate::node::diagnostics::crashes::last_words::Ends;
-use crate::node::diagnostics::drill;
-use crate::node::diagnostics::health::Health;
-use crate::node::diagnostics::inside::InsideCache;
-use crate::node::diagnostics::mail::{Mail, MailOptions};
-use crate::node::diagnostics::snmp::Master;
-use crate::node::diagnostics::support::Support;
-use crate::node::diagnostics::telemetry::{OPERATIONS, Telemetry};
-use crate::node::diagnostics::top_clients::Counted;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permits;
-use crate::node::kv::backup::keeper::Backups;
-use crate::node::kv::catch_ups::CatchUps;
-use crate::node::kv::coordinator::answered::Answered;
-use crate::node::kv::coordinator::batcher::Batcher;
-use crate::node::kv::requests::OpIds;
-use crate::node::tasks::Dispatchers;
-use crate::node::update::{UpdateOptions, Updates};
-use crate::node::{Cluster, Inner, Node, Who};
-use crate::proto::cluster::durability::VoteGuard;
-use crate::proto::cluster::invite::JoinToken;
-use crate::proto::cluster::join::Neighbour;
-use crate::proto::control;
-use crate::proto::control::members::{LayoutCommit, ZONE_DEFAULT};
-use crate::proto::kv::backup::Schedule;
-use crate::store::data_dir::{DataDir, DataDirError};
-use crate::store::identity;
-use crate::store::identity::peer::PeerFiles;
-use crate::store::identity::{Identity, IdentityError, peer};
-use crate::store::index::IndexError;
-use crate::store::journal::writer::OnPoison;
-use crate::store::journal::{JournalError, Report, recovery};
-use crate::store::marks::{MarksError, MarksFile};
-use crate::store::memory::MemoryFile;
-use crate::store::partition::open::{DiskStore, OpenError, Owner, check_owner};
-use crate::store::roots::Roots;
+use crate::access::certificate::Authority;
+use crate::access::refusals::Refusals;
+use crate::access::session::SignIns;
+use crate::cluster::announce::{Declaration, Reached};
+use crate::cluster::clock::WallClock;
+use crate::cluster::durability::{DurabilityState, Opened};
+use crate::cluster::join::{Applicant, JoinError};
+use crate::cluster::peers::{Lanes, Post, Way};
+use crate::cluster::{damaged_files, join};
+use crate::diagnostics::crashes::last_words::Ends;
+use crate::diagnostics::drill;
+use crate::diagnostics::health::Health;
+use crate::diagnostics::inside::InsideCache;
+use crate::diagnostics::mail::{Mail, MailOptions};
+use crate::diagnostics::snmp::Master;
+use crate::diagnostics::support::Support;
+use crate::diagnostics::telemetry::{OPERATIONS, Telemetry};
+use crate::diagnostics::top_clients::Counted;
+use crate::error::NodeError;
+use crate::kv::admission::Permits;
+use crate::kv::backup::keeper::Backups;
+use crate::kv::catch_ups::CatchUps;
+use crate::kv::coordinator::answered::Answered;
+use crate::kv::coordinator::batcher::Batcher;
+use crate::kv::requests::OpIds;
+use crate::tasks::Dispatchers;
+use crate::update::{UpdateOptions, Updates};
+use crate::{Cluster, Inner, Node, Who};
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::exit::Exit;
+use ringfort_base::flight::{Stage, WorkerIdentity};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{LOCK_PATIENCE, NODE_WEIGHT_DEFAULT};
+use ringfort_base::listen::with_port;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{flight, rng, time};
+use ringfort_control::consensus::{Consensus as _, ProposeError};
+use ringfort_control::group;
+use ringfort_control::group::Group;
+use ringfort_control::lane::RaftLane;
+use ringfort_net::peer::{Inbox, Peers, Settings};
+use ringfort_net::tls::PeerIdentity;
+use ringfort_net::wire::hello::Life;
+use ringfort_proto::cluster::durability::VoteGuard;
+use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_proto::cluster::join::Neighbour;
+use ringfort_proto::control;
+use ringfort_proto::control::members::{LayoutCommit, ZONE_DEFAULT};
+use ringfort_proto::kv::backup::Schedule;
+use ringfort_store::data_dir::{DataDir, DataDirError};
+use ringfort_store::identity;
+use ringfort_store::identity::peer::PeerFiles;
+use ringfort_store::identity::{Identity, IdentityError, peer};
+use ringfort_store::index::IndexError;
+use ringfort_store::journal::writer::OnPoison;
+use ringfort_store::journal::{JournalError, Report, recovery};
+use ringfort_store::marks::{MarksError, MarksFile};
+use ringfort_store::memory::MemoryFile;
+use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
+use ringfort_store::roots::Roots;
 
 mod copies;
 mod first;
@@ -329,7 +329,7 @@ fn assemble(
         addresses: OnceLock::new(),
         draining: watch::Sender::new(false),
         closed: watch::Sender::new(false),
-        cast_out: crate::node::access::departure::remembered(&options.data),
+        cast_out: crate::access::departure::remembered(&options.data),
         doorman: SignIns::new().map_err(NodeOpenError::SignIns)?,
         insides: InsideCache::default(),
         activity: Default::default(),
@@ -353,8 +353,8 @@ fn assemble(
         reloads: OnceLock::new(),
         ends: Ends::default(),
         logs: OnceLock::new(),
-        boxes: crate::node::diagnostics::blackbox::BlackBoxes::default(),
-        lasts: crate::node::diagnostics::blackbox::last_minutes::LastMinutesCache::default(),
+        boxes: crate::diagnostics::blackbox::BlackBoxes::default(),
+        lasts: crate::diagnostics::blackbox::last_minutes::LastMinutesCache::default(),
     })))
 }
 

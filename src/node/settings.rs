@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::access::certificate::CertificateView;
-use crate::node::error::NodeError;
-use crate::proto::control::Command;
+use crate::Node;
+use crate::access::Caller;
+use crate::access::certificate::CertificateView;
+use crate::error::NodeError;
+use ringfort_proto::control::Command;
 
 /// Wishes that wait: one is read at a time, and a second one would find the same.
 const RELOADS_WAITING: usize = 4;

@@ -1,4 +1,4 @@
-//! The task service passes requests of operators and workers to the scheduler. [`crate::proto::tasks`] defines the
+//! The task service passes requests of operators and workers to the scheduler. [`ringfort_proto::tasks`] defines the
 //! terms and makes the decisions.
 
 use std::collections::BTreeMap;
@@ -8,28 +8,28 @@ use std::time::Duration;
 use tokio::sync::{RwLock, Semaphore};
 use tokio::time::{sleep, timeout};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::Node;
+use crate::access::Caller;
+use crate::cluster::view::{Lane, draw};
+use crate::error::NodeError;
+use crate::kv::backup::format::SavedTask;
+use crate::tasks::dispatcher::Dispatcher;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     CLOCK_REPORT_LAG_MS, CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_ASK_MS_MAX, TASK_WAITERS_MAX,
 };
-use crate::base::time;
-use crate::control::group::Group;
-use crate::net::call::Endpoint;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::cluster::view::{Lane, draw};
-use crate::node::error::NodeError;
-use crate::node::kv::backup::format::SavedTask;
-use crate::node::tasks::dispatcher::Dispatcher;
-use crate::proto::control::members::MemberState;
-use crate::proto::control::{Applied, Command};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use crate::proto::tasks::definition::{Document, On};
-use crate::proto::tasks::ledger::{End, Outcome};
-use crate::proto::tasks::program::{Holder, Life, Program};
-use crate::proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
-use crate::proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
-use crate::proto::tasks::{TaskError, schedule};
+use ringfort_base::time;
+use ringfort_control::group::Group;
+use ringfort_net::call::Endpoint;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::tasks::definition::{Document, On};
+use ringfort_proto::tasks::ledger::{End, Outcome};
+use ringfort_proto::tasks::program::{Holder, Life, Program};
+use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
+use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
+use ringfort_proto::tasks::{TaskError, schedule};
 
 mod dispatcher;
 pub mod ledger;

@@ -12,17 +12,17 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, watch};
 use zipsign_api::keys::parse_verifying_key;
 
-use crate::base::limits::RELEASE_FILE_BYTES_MAX;
-use crate::base::{release, time};
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::import::Pieces;
-use crate::node::update::download::Vendor;
-use crate::node::update::view::UpdateView;
-use crate::node::{Node, worker};
-use crate::proto::control::Command;
-use crate::proto::control::update::{ReleaseFile, UpdateCommand};
-use crate::store::slots;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::kv::import::Pieces;
+use crate::update::download::Vendor;
+use crate::update::view::UpdateView;
+use crate::{Node, worker};
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::{release, time};
+use ringfort_proto::control::Command;
+use ringfort_proto::control::update::{ReleaseFile, UpdateCommand};
+use ringfort_store::slots;
 
 mod archive;
 pub mod download;
@@ -33,7 +33,7 @@ const RECEIVING: &str = "receiving a release";
 
 /// Keys of the vendor that are built in.
 #[derive(RustEmbed)]
-#[folder = "installer/keys"]
+#[folder = "../../installer/keys"]
 struct BuiltIn;
 
 /// What the configuration says of releases.

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::allocator;
-use crate::base::exit::Exit;
-use crate::base::tasks::{Caught, Kind, Metered};
-use crate::base::{exit, tasks, time};
-use crate::node::error::NodeError;
-use crate::proto::diagnostics::restarts::{Restarts, Verdict};
+use crate::error::NodeError;
+use ringfort_base::allocator;
+use ringfort_base::exit::Exit;
+use ringfort_base::tasks::{Caught, Kind, Metered};
+use ringfort_base::{exit, tasks, time};
+use ringfort_proto::diagnostics::restarts::{Restarts, Verdict};
 
 tokio::task_local! {
     static NAME: &'static str;

@@ -8,19 +8,19 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::codec::{Blob, DecodeError};
-use crate::base::id::{NodeId, OpId, PartitionId};
-use crate::proto::cluster::durability::{DurablePositions, Remembered};
-use crate::proto::cluster::exchange::Root;
-use crate::proto::cluster::merkle::Leaves;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::kv::causal::{Context, Dot};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::apply::Refusal;
-use crate::proto::kv::object::{Action, Basis, Condition, Object, Stamp};
-use crate::proto::kv::rows;
-use crate::proto::tasks::scheduler::{TaskRequest, TaskResponse};
+use crate::cluster::durability::{DurablePositions, Remembered};
+use crate::cluster::exchange::Root;
+use crate::cluster::merkle::Leaves;
+use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use crate::kv::causal::{Context, Dot};
+use crate::kv::key::IndexKey;
+use crate::kv::object::apply::Refusal;
+use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
+use crate::kv::rows;
+use crate::tasks::scheduler::{TaskRequest, TaskResponse};
+use ringfort_base::codec;
+use ringfort_base::codec::{Blob, DecodeError};
+use ringfort_base::id::{NodeId, OpId, PartitionId};
 
 /// The format of questions and answers. With the second they carry a stamp.
 const VERSION: u8 = 2;
@@ -242,7 +242,7 @@ pub struct RequestFrame {
     /// How long an answer is waited for.
     pub left_ms: u64,
     /// Of the sender's partition when it read the object that it sends; of one that asks for objects, its floor now. See
-    /// [`purge`](crate::proto::cluster::purge).
+    /// [`purge`](crate::cluster::purge).
     pub floor: u64,
     /// When it was asked, as a hybrid stamp: what the asked node logs afterwards is later.
     pub stamp: u64,
@@ -488,9 +488,9 @@ impl RequestFrame {
 #[cfg(test)]
 mod tests {
     use super::{Holding, Request, RequestFrame, Response, ResponseFrame, Sealed, WireKey};
-    use crate::base::id::BucketId;
-    use crate::proto::kv::key::{IndexKey, Key};
-    use crate::proto::kv::object::{Object, Stamp};
+    use crate::kv::key::{IndexKey, Key};
+    use crate::kv::object::{Object, Stamp};
+    use ringfort_base::id::BucketId;
 
     #[test]
     fn a_word_is_read_as_it_was_said_and_no_other_is() {

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::base::codec;
-use crate::proto::cluster::clock::Clock;
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::codec;
+use ringfort_proto::cluster::clock::Clock;
 
 /// The file.
 const NAME: &str = "clock";
@@ -38,8 +38,8 @@ pub fn write(dir: &Path, clock: &Clock) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::{NAME, read, write};
-    use crate::base::codec;
-    use crate::proto::cluster::clock::{Clock, Reading};
+    use ringfort_base::codec;
+    use ringfort_proto::cluster::clock::{Clock, Reading};
 
     #[test]
     fn what_is_written_is_read_also_by_later_releases() {

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX, CRASH_NODES_MAX, CRASHES_PER_NODE_MAX};
-use crate::base::time;
-use crate::proto::diagnostics::crash::{CrashId, Report, Short};
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX, CRASH_NODES_MAX, CRASHES_PER_NODE_MAX};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::{CrashId, Report, Short};
 
 const REPORT: &str = "json";
 const TODO: &str = "todo";
@@ -176,9 +176,9 @@ mod tests {
     use std::fs;
 
     use super::Crashes;
-    use crate::base::id::NodeId;
-    use crate::base::limits::CRASHES_PER_NODE_MAX;
-    use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::CRASHES_PER_NODE_MAX;
+    use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 
     fn report(at_ms: u64, node: u64) -> Report {
         let id = CrashId::new(at_ms, NodeId(node), 7);

@@ -2,8 +2,8 @@
 
 use parking_lot::Mutex;
 
-use crate::base::id::PartitionId;
-use crate::store::partition::StoreError;
+use crate::partition::StoreError;
+use ringfort_base::id::PartitionId;
 
 /// What was met since the start.
 #[derive(Debug, Default)]

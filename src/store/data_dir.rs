@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use rustix::fs::{Access, FlockOperation, Mode, OFlags};
 
-use crate::base::rng;
+use ringfort_base::rng;
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]

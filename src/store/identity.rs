@@ -12,12 +12,12 @@ use std::{fs, io};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use serde::{Deserialize, Serialize};
 
-use crate::base::file::{FileError, Privacy};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::PEM_BYTES_MAX;
-use crate::base::redact::Redacted;
-use crate::base::{file, rng};
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::file::{FileError, Privacy};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::PEM_BYTES_MAX;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{file, rng};
 
 pub mod operators;
 pub mod peer;

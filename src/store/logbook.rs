@@ -18,8 +18,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX};
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX};
 
 pub mod block;
 pub mod read;

@@ -14,10 +14,10 @@ use std::{fs, io};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::kv::object::Stamp;
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::codec;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_proto::kv::object::Stamp;
 
 /// The file.
 pub const NAME: &str = "marks";
@@ -160,8 +160,8 @@ mod tests {
     use std::fs;
 
     use super::{CONTEXT, Marks, MarksBefore, MarksError, MarksFile, NAME, VERSION_BEFORE};
-    use crate::base::codec;
-    use crate::base::id::{NodeId, PartitionId};
+    use ringfort_base::codec;
+    use ringfort_base::id::{NodeId, PartitionId};
 
     #[test]
     fn marks_of_a_release_that_purged_nothing_are_read_and_written_anew() {

@@ -11,10 +11,10 @@ use std::{fs, io};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::base::{codec, rng};
-use crate::proto::cluster::durability::{DurablePositions, Memory, Remembered};
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::id::NodeId;
+use ringfort_base::{codec, rng};
+use ringfort_proto::cluster::durability::{DurablePositions, Memory, Remembered};
 
 /// The file.
 pub const NAME: &str = "memory";
@@ -141,8 +141,8 @@ mod tests {
     use std::fs;
 
     use super::{Known, MemoryFile, NAME};
-    use crate::base::id::NodeId;
-    use crate::proto::cluster::durability::{DurablePositions, Reach};
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::cluster::durability::{DurablePositions, Reach};
 
     #[test]
     fn what_was_noted_is_there_after_a_start_and_a_lost_or_damaged_one_numbers_the_journals_anew() {

@@ -13,20 +13,20 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
-use crate::base::id::{Incarnation, PartitionId};
-use crate::base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
-use crate::base::rng;
-use crate::proto::cluster::purge::Floor;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::Actor;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::{Object, Stamp, merge};
-use crate::store::damage::Damage;
-use crate::store::disk::Disk;
-use crate::store::index::salvage::Unreadable;
-use crate::store::index::{Index, IndexError};
-use crate::store::journal::writer::{Journal, NotCommitted, NotSubmitted, Sequence};
-use crate::store::partition::recent::Recent;
+use crate::damage::Damage;
+use crate::disk::Disk;
+use crate::index::salvage::Unreadable;
+use crate::index::{Index, IndexError};
+use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, Sequence};
+use crate::partition::recent::Recent;
+use ringfort_base::id::{Incarnation, PartitionId};
+use ringfort_base::limits::{MERGED_BYTES_MAX, OVERLAY_BYTES_MAX, PARTITIONS, RECORD_BYTES_MAX};
+use ringfort_base::rng;
+use ringfort_proto::cluster::purge::Floor;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Actor;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Object, Stamp, merge};
 
 pub mod files;
 pub mod follow;
@@ -146,7 +146,7 @@ impl Origin {
 #[derive(Debug, Clone, Copy)]
 pub struct Next {
     pub counter: u64,
-    /// See [`NewVersion`](crate::proto::kv::object::NewVersion).
+    /// See [`NewVersion`](ringfort_proto::kv::object::NewVersion).
     pub above: Option<Stamp>,
 }
 

@@ -6,9 +6,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::store::index::fjall::CURRENT;
-use crate::store::marks;
-use crate::store::partition::files::Needed;
+use crate::index::fjall::CURRENT;
+use crate::marks;
+use crate::partition::files::Needed;
 
 /// Below the data directory, and itself. The index may be made anew.
 const WATCHED: [&str; 3] = ["", "journal", "identity"];
@@ -91,7 +91,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::{Files, Roots, Taken};
-    use crate::store::partition::files::Needed;
+    use crate::partition::files::Needed;
 
     #[test]
     fn a_file_that_is_needed_and_taken_away_is_named_and_one_that_is_needed_no_more_is_not() {

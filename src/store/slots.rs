@@ -9,8 +9,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::release;
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::release;
 
 /// How often a release on probation is started: a machine may lose power meanwhile, but not each time.
 const STARTS_MAX: u32 = 2;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::base::limits::{FILES_RESERVE, PROOF_FILES};
+use ringfort_base::limits::{FILES_RESERVE, PROOF_FILES};
 
 /// Space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub fn look(path: &Path) -> io::Result<Space> {
 #[cfg(test)]
 mod tests {
     use super::{Files, Space};
-    use crate::base::limits::{FILES_RESERVE, PROOF_FILES};
+    use ringfort_base::limits::{FILES_RESERVE, PROOF_FILES};
 
     #[test]
     fn too_few_files_are_as_bad_as_too_few_bytes_and_no_limit_is_none() {

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::shared::Shared;
-use crate::proto::tasks::state::Tasks;
-use crate::store::data_dir;
+use crate::data_dir;
+use ringfort_base::codec;
+use ringfort_base::shared::Shared;
+use ringfort_proto::tasks::state::Tasks;
 
 const NAME: &str = "tasks";
 const VERSION: u8 = 1;

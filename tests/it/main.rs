@@ -66,7 +66,6 @@ mod root;
 mod routes;
 mod secrets;
 mod sign_in;
-mod sim;
 mod styles;
 mod supervised;
 mod support;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::operations::{Content, Described, body, made, plain, query, text};
-use crate::base::limits::BUCKET_NAME_BYTES_MAX;
+use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
 
 /// The description of a route for backups.
 pub fn describe(method: &str, path: &str) -> Option<Described> {

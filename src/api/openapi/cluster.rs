@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::operations::{Content, Described, body, made, plain, removed};
 use super::schemas::reference;
-use crate::api::routes::WHERE_KEY;
+use crate::routes::WHERE_KEY;
 
 /// The description of a route of the cluster.
 pub fn describe(method: &str, path: &str) -> Option<Described> {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::operations::{Content, Described, body, header, query, text};
 use super::schemas::{of, reference};
-use crate::base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES, LOG_SEARCH_BYTES_MAX};
+use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES, LOG_SEARCH_BYTES_MAX};
 
 /// The description of a route of the log.
 pub fn describe(method: &str, path: &str) -> Option<Described> {

@@ -4,8 +4,8 @@
 use serde_json::{Value, json};
 
 use super::{backup, cluster, crashes, inside, logs, schemas, tasks, timeline};
-use crate::api::routes::KV_KEY;
-use crate::base::limits::{
+use crate::routes::KV_KEY;
+use ringfort_base::limits::{
     AUDIT_PAGE_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, LIST_PAGE_MAX, NAME_BYTES_MAX, VALUE_BYTES_MAX,
 };
 

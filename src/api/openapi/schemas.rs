@@ -5,14 +5,14 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::base::limits::{
+use ringfort_base::limits::{
     BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, REPLICAS_MAX,
     TOKEN_AREAS_MAX,
 };
-use crate::proto::access::scope::Scope;
-use crate::proto::diagnostics::alarm::code::CODES;
-use crate::proto::diagnostics::crash::Kind;
-use crate::proto::diagnostics::logline::Level;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::diagnostics::alarm::code::CODES;
+use ringfort_proto::diagnostics::crash::Kind;
+use ringfort_proto::diagnostics::logline::Level;
 
 const DOCUMENTS: &str = include_str!("schemas.txt");
 const NAME: &str = "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$";
@@ -218,7 +218,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{DOCUMENTS, all, of};
-    use crate::base::limits::{BATCH_OPS_MAX, LIST_PAGE_MAX};
+    use ringfort_base::limits::{BATCH_OPS_MAX, LIST_PAGE_MAX};
 
     #[test]
     fn every_document_is_read_to_its_end() {

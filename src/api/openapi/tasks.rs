@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::operations::{Content, Described, Response, made, plain, query, removed};
 use super::schemas::of;
-use crate::base::limits::LIST_PAGE_MAX;
+use ringfort_base::limits::LIST_PAGE_MAX;
 
 const FENCED: Response =
     (409, "`fenced`: the try is over, so stop its work; `fence` is the latest one", Content::Problem);

@@ -4,8 +4,8 @@ use serde_json::json;
 
 use super::operations::{Content, Described, plain, query};
 use super::schemas::of;
-use crate::base::limits::TIMELINE_PAGE_MAX;
-use crate::proto::diagnostics::event::KINDS;
+use ringfort_base::limits::TIMELINE_PAGE_MAX;
+use ringfort_proto::diagnostics::event::KINDS;
 
 /// The description of a route of what is wrong or changed.
 pub fn describe(method: &str, path: &str) -> Option<Described> {

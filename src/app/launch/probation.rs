@@ -6,11 +6,11 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::base::limits::PROBATION;
-use crate::base::time;
-use crate::cli::client::{Client, escape};
-use crate::node::diagnostics::inside::procfs;
-use crate::store::slots::Trial;
+use ringfort_base::limits::PROBATION;
+use ringfort_base::time;
+use ringfort_cli::client::{Client, escape};
+use ringfort_node::diagnostics::inside::procfs;
+use ringfort_store::slots::Trial;
 
 /// A start after an orderly stop takes a second; one after a power cut reads its journal first.
 const START_PATIENCE: Duration = Duration::from_secs(180);
@@ -92,7 +92,7 @@ async fn look(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -
 }
 
 async fn ask(client: &Client, path: &str) -> Result<String, String> {
-    let asking = async { client.send(Method::GET, path, &[], crate::cli::client::full("")).await?.bytes().await };
+    let asking = async { client.send(Method::GET, path, &[], ringfort_cli::client::full("")).await?.bytes().await };
     let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await;
     let answer = answer.map_err(|_late| format!("no answer within {} s", ANSWER_PATIENCE.as_secs()))?;
     answer.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).map_err(|failure| failure.message)
@@ -125,7 +125,7 @@ async fn read_something(client: &Client) -> Result<(), String> {
         return Ok(());
     };
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
-    let asking = client.send(Method::GET, &path, &[], crate::cli::client::full(""));
+    let asking = client.send(Method::GET, &path, &[], ringfort_cli::client::full(""));
     let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await.map_err(|_late| "reading a key takes too long")?;
     let status = answer.map_err(|failure| failure.message)?.head.status;
     if status.is_server_error() { Err(format!("reading a key fails: {status}")) } else { Ok(()) }

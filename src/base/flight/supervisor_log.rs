@@ -5,8 +5,8 @@
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
-use crate::base::flight::{BOARD, Board, CrashBuffer, SAID_AT, word};
-use crate::base::limits::DECK_SAID_BYTES;
+use crate::flight::{BOARD, Board, CrashBuffer, SAID_AT, word};
+use crate::limits::DECK_SAID_BYTES;
 
 impl CrashBuffer {
     /// Whether the worker has a log by now, and reads here.
@@ -56,8 +56,8 @@ pub fn hear(from: u64) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::flight::tests::pair;
-    use crate::base::limits::DECK_SAID_BYTES;
+    use crate::flight::tests::pair;
+    use crate::limits::DECK_SAID_BYTES;
 
     #[test]
     fn the_worker_hears_each_line_once_and_what_does_not_fit_is_not_said() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::limits::{RECORD_BYTES_MAX, ROWS_MAX, VALUE_BYTES_MAX};
+use crate::limits::{RECORD_BYTES_MAX, ROWS_MAX, VALUE_BYTES_MAX};
 
 /// Entries of an export that are looked for at a time on this node: so many that each partition is entered seldom, so few
 /// that they take some MiB at most.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::limits::LIST_PAGE_MAX;
+use crate::limits::LIST_PAGE_MAX;
 
 /// How long an HTTP/1 connection may rest between two requests, and an HTTP/2 one without any. Most devices report each
 /// minute, and many proxies keep a connection for one: closed just then, it takes the next request with it.

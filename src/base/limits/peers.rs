@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::limits::MERGED_BYTES_MAX;
+use crate::limits::MERGED_BYTES_MAX;
 
 /// How long a node that did not answer is asked last: it may be back the next second.
 pub const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);

@@ -27,7 +27,7 @@ pub const COMPARISONS_AT_ONCE: usize = 64;
 /// Of these at work: reading, bringing and sending objects, each as fast as a partition may come (`HANDOFF_BYTES_PER_SECOND`).
 pub const COMPARISONS_AT_WORK: usize = 4;
 /// Bytes on their way to the index above which repair waits: devices go first. A quarter of what makes them wait.
-pub const REPAIR_OVERLAY_BYTES: usize = crate::base::limits::OVERLAY_BYTES_MAX / 4;
+pub const REPAIR_OVERLAY_BYTES: usize = crate::limits::OVERLAY_BYTES_MAX / 4;
 
 /// How often it is looked for tombstones that may go.
 pub const PURGE_TICK: Duration = Duration::from_secs(1);

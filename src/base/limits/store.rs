@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::base::limits::REPLICAS_MAX;
+use crate::limits::REPLICAS_MAX;
 
 /// Bytes of the journal's first segment: small, because a start on an empty directory waits for its zeros to be synced.
 pub const FIRST_SEGMENT_BYTES: u64 = 1024 * 1024;

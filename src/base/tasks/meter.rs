@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use crate::base::tasks::Counted;
+use crate::tasks::Counted;
 
 /// Any task with this output. The runtime's code for a task is compiled once for each type that it is given: without this
 /// it would be a twelfth of the program.

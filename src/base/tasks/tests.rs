@@ -5,7 +5,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::{TaskStats, look, once};
-use crate::base::time;
+use crate::time;
 
 fn looked(name: &str) -> TaskStats {
     look().into_iter().find(|looked| looked.name == name).unwrap()

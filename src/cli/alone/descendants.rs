@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus};
 use tokio::time::sleep;
 
-use crate::base::time;
+use ringfort_base::time;
 
 /// How long killed processes get to end. One that belongs to another user or hangs in the kernel may never do so.
 const KILL_WAIT: Duration = Duration::from_secs(5);

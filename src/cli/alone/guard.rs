@@ -21,9 +21,9 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::base::limits::TASK_POLL;
-use crate::base::{program, time};
-use crate::cli::alone::descendants;
+use crate::alone::descendants;
+use ringfort_base::limits::TASK_POLL;
+use ringfort_base::{program, time};
 
 pub(super) mod process;
 

@@ -13,9 +13,9 @@ use tokio::process::ChildStderr;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::base::limits::DEV_LOG_BYTES_MAX;
-use crate::cli::output;
-use crate::node::worker;
+use crate::output;
+use ringfort_base::limits::DEV_LOG_BYTES_MAX;
+use ringfort_node::worker;
 
 /// How long the last lines of a node that has ended are waited for: what it started itself may still hold its end open.
 const LAST_LINES: Duration = Duration::from_secs(1);

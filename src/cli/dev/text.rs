@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::cli::client::escape;
-use crate::cli::transfer::ImportArguments;
+use crate::client::escape;
+use crate::transfer::ImportArguments;
 
 /// What begins: with new nodes, with those that were there, or with both.
 pub(super) fn beginning(dir: &Path, there: &[String], new: &[String]) -> String {
@@ -68,7 +68,7 @@ mod tests {
     use serde_json::json;
 
     use super::{beginning, imported, read, together};
-    use crate::cli::transfer::ImportArguments;
+    use crate::transfer::ImportArguments;
 
     #[test]
     fn a_second_start_says_that_it_goes_on() {

@@ -11,8 +11,8 @@ use std::{fs, io};
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, openat};
 use rustix::io::Errno;
 
-use crate::cli::output;
-use crate::config;
+use crate::output;
+use ringfort_config as config;
 
 /// Makes the data directory, stores the join token there, and gives everything to the service's user and group.
 pub(super) fn prepare(data: &Path, join: Option<&str>, owner: Option<(u32, u32)>) -> io::Result<()> {

@@ -6,11 +6,11 @@ use std::path::Path;
 use clap::Args;
 
 use super::{LIST, USER, call, check_machine, data, owner, systemctl};
-use crate::base::exit::Exit;
-use crate::cli::output;
-use crate::cli::output::{Done, Failure};
-use crate::cli::place::RunArguments;
-use crate::config;
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::place::RunArguments;
+use ringfort_base::exit::Exit;
+use ringfort_config as config;
 
 /// Options of `ringfort uninstall`.
 #[derive(Args, Debug)]

@@ -9,10 +9,10 @@ use hyper::body::{Bytes, Frame};
 use indicatif::ProgressBar;
 use serde_json::Value;
 
-use crate::base::exit::Exit;
-use crate::cli::client::{Client, escape};
-use crate::cli::output;
-use crate::cli::output::Failure;
+use crate::client::{Client, escape};
+use crate::output;
+use crate::output::Failure;
+use ringfort_base::exit::Exit;
 
 /// Rows sent in one piece.
 const ROWS_AT_ONCE: u64 = 500;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-use crate::base::limits::LOAD_LATENCY_MAX;
-use crate::cli::load::plan::Operation;
-use crate::cli::output::Failure;
+use crate::load::plan::Operation;
+use crate::output::Failure;
+use ringfort_base::limits::LOAD_LATENCY_MAX;
 
 /// The percentiles that are shown: where most are, and what a device meets once in a hundred and in a thousand times.
 const PERCENTILES: [(&str, f64); 4] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];
@@ -25,7 +25,7 @@ pub enum Trouble {
     Status(u16),
     /// The connection broke before the whole answer was there.
     Broken,
-    /// No answer within [`crate::base::limits::LOAD_ANSWER_TIMEOUT`].
+    /// No answer within [`ringfort_base::limits::LOAD_ANSWER_TIMEOUT`].
     TimedOut,
 }
 
@@ -53,7 +53,7 @@ impl Side {
     fn new() -> Result<Self, Failure> {
         let max = u64::try_from(LOAD_LATENCY_MAX.as_micros()).unwrap_or(u64::MAX);
         let latencies = Histogram::new_with_bounds(1, max, 3).map_err(|error| {
-            Failure::new(crate::base::exit::Exit::Internal, format!("histogram: {error}; nothing was sent"))
+            Failure::new(ringfort_base::exit::Exit::Internal, format!("histogram: {error}; nothing was sent"))
         })?;
         Ok(Self { latencies, absent: 0, bytes: 0, troubles: BTreeMap::new() })
     }

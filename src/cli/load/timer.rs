@@ -12,7 +12,7 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::base::time;
+use ringfort_base::time;
 
 /// A timer of the kernel.
 pub struct Timer(AsyncFd<OwnedFd>);

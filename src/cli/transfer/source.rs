@@ -3,11 +3,11 @@
 use std::io::{Cursor, Read};
 use std::path::Path;
 
-use crate::base::exit::Exit;
-use crate::base::{compressed, user_file};
-use crate::cli::output::Failure;
-use crate::cli::transfer::{FileFormat, ImportArguments, by_name};
-use crate::node::kv::import::text::Text;
+use crate::output::Failure;
+use crate::transfer::{FileFormat, ImportArguments, by_name};
+use ringfort_base::exit::Exit;
+use ringfort_base::{compressed, user_file};
+use ringfort_node::kv::import::text::Text;
 
 /// Bytes that are read to recognise a format.
 const SAMPLE_BYTES: u64 = 4096;

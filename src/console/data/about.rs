@@ -4,13 +4,13 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 
-use crate::console::data::promise::Promise;
-use crate::console::data::{promise, snippets};
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{data, page};
-use crate::http::host;
-use crate::node::Node;
+use crate::data::promise::Promise;
+use crate::data::{promise, snippets};
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page};
+use ringfort_http::host;
+use ringfort_node::Node;
 
 /// Bytes of the form: a name.
 const FORM_BYTES_MAX: usize = 4 * 1024;

@@ -4,16 +4,16 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::limits::PAGE_ROWS_MAX;
-use crate::console::data::promise;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{data, page};
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::activity::Activity;
-use crate::node::diagnostics::series::Range;
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::BucketSize;
+use crate::data::promise;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page};
+use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::activity::Activity;
+use ringfort_node::diagnostics::series::Range;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::BucketSize;
 
 #[derive(Template)]
 #[template(path = "data/buckets.html")]

@@ -8,24 +8,24 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use serde::de::IgnoredAny;
 
-use crate::base::codec::Blob;
-use crate::base::limits::{CONTENT_TYPE_BYTES_MAX, EDIT_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::console::data::fields::Field;
-use crate::console::data::preview::{Verbatim, View};
-use crate::console::data::value::{Base, KeyQuery, Notice};
-use crate::console::data::{fields, preview, value};
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::{data, page, show};
-use crate::http::host;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::node::kv::requests::{ReadOptions, Value, WriteOptions};
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::apply::Refusal;
-use crate::proto::kv::object::{Action, Content};
+use crate::data::fields::Field;
+use crate::data::preview::{Verbatim, View};
+use crate::data::value::{Base, KeyQuery, Notice};
+use crate::data::{fields, preview, value};
+use crate::form::Form;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::{data, page, show};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, EDIT_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_http::host;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::{ReadOptions, Value, WriteOptions};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Content};
 
 /// Bytes of a form: a largest value and a longest key with every byte escaped, and the small fields.
 const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;
@@ -391,8 +391,8 @@ async fn conflict(
 #[cfg(test)]
 mod tests {
     use super::{Editor, editable};
-    use crate::console::form::Form;
-    use crate::proto::kv::object::Action;
+    use crate::form::Form;
+    use ringfort_proto::kv::object::Action;
 
     #[test]
     fn only_text_that_a_browser_gives_back_unchanged_is_edited() {

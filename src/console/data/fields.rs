@@ -7,7 +7,7 @@ use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::console::form::Form;
+use crate::form::Form;
 
 /// More are edited as text.
 const FIELDS_MAX: usize = 40;
@@ -99,7 +99,7 @@ pub fn join(fields: &[Field]) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::{Field, join, of, sent};
-    use crate::console::form::Form;
+    use crate::form::Form;
 
     #[test]
     fn an_object_survives_its_form_and_numbers_stay_as_they_were_written() {

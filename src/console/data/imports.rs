@@ -13,14 +13,14 @@ use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::base::time;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{data, page, show};
-use crate::http::path;
-use crate::http::problem::Problem;
-use crate::node::kv::export::table;
-use crate::node::kv::import::{Import, ImportProgress, ImportReport, RowError};
-use crate::node::{Node, worker};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_base::time;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_node::kv::export::table;
+use ringfort_node::kv::import::{Import, ImportProgress, ImportReport, RowError};
+use ringfort_node::{Node, worker};
 
 /// Imports that are remembered.
 const KEPT: usize = 8;

@@ -6,21 +6,21 @@ use axum::extract::State;
 use axum::http::Uri;
 use serde_json::{Map, Value};
 
-use crate::base::codec::Blob;
-use crate::base::limits::{PAGE_ROWS_BYTES_MAX, PAGE_ROWS_MAX};
-use crate::base::time;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{data, page};
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::series;
-use crate::node::error::NodeError;
-use crate::node::kv::list;
-use crate::node::kv::list::{Listed, Range};
-use crate::proto::access::scope::Need;
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::BucketSize;
-use crate::proto::kv::rows::Way;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{PAGE_ROWS_BYTES_MAX, PAGE_ROWS_MAX};
+use ringfort_base::time;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::series;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::list;
+use ringfort_node::kv::list::{Listed, Range};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::rows::Way;
 
 #[derive(Template)]
 #[template(path = "data/keys.html")]

@@ -7,8 +7,8 @@ use std::fmt::Write as _;
 use askama::filters::HtmlSafe;
 use serde::de::IgnoredAny;
 
-use crate::base::limits::HEX_BYTES_MAX;
-use crate::console::data;
+use crate::data;
+use ringfort_base::limits::HEX_BYTES_MAX;
 
 /// Bytes of one line of a hex dump.
 const LINE_BYTES: usize = 16;
@@ -187,7 +187,7 @@ fn shown(content_type: &str, bytes: &[u8], view: View, bytes_max: usize) -> Show
 }
 
 fn beginning(len: usize) -> String {
-    format!("Only the beginning of {} is shown; the download has all of it.", crate::console::show::size(len as u64))
+    format!("Only the beginning of {} is shown; the download has all of it.", crate::show::size(len as u64))
 }
 
 /// Text, not bytes that happen to be UTF-8: no NUL, few other controls.

@@ -1,7 +1,7 @@
 //! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of two writers at once.
 
-use crate::console::show;
-use crate::proto::kv::bucket::{Class, Definition, Kind};
+use crate::show;
+use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 
 /// What a definition promises, a sentence for each question.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub fn class(class: Class) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::of;
-    use crate::proto::kv::bucket::Definition;
+    use ringfort_proto::kv::bucket::Definition;
 
     #[test]
     fn weak_is_said_where_a_read_may_miss_an_ack_and_nowhere_else() {

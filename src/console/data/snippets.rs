@@ -2,7 +2,7 @@
 //! any language meets a byte of them; the token comes from the environment, never into a file. So does an address that
 //! is too long to be read: it stands on the page once, not in every program.
 
-use crate::console::data;
+use crate::data;
 
 /// What the files under `templates/snippets` ask, so that each of them is a program as it stands.
 const PLACEHOLDER: &str = "http://127.0.0.1:7480/v1/kv/bucket/key";
@@ -165,7 +165,7 @@ mod tests {
             let (hostile, plain) = (of(origin, "b", &key), of(origin, "b", b"k"));
             assert_eq!((&hostile.export, &plain.export), (&None, &None));
             for (with, without) in hostile.programs.iter().zip(plain.programs) {
-                let path = crate::console::data::escape(&key);
+                let path = crate::data::escape(&key);
                 for (hostile, plain) in [(&with.read, without.read), (&with.write, without.write)] {
                     assert!(plain.contains("/v1/kv/b/k"), "{plain}");
                     assert_eq!(hostile.replace(&path, "k"), plain);

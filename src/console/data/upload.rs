@@ -6,21 +6,21 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::extract::{Request, State};
 
-use crate::base::compressed;
-use crate::base::limits::IMPORT_STALL_TIMEOUT;
-use crate::console::data::about::PageNotes;
-use crate::console::data::imports::Imports;
-use crate::console::data::{about, wizard};
-use crate::console::page::{Answer, Visit};
-use crate::console::upload::{Fields, Upload};
-use crate::console::{data, page, show};
-use crate::http::problem::Problem;
-use crate::http::{body, host};
-use crate::node::Node;
-use crate::node::kv::import::ImportOptions;
-use crate::node::kv::import::row_write::ExistingRow;
-use crate::node::kv::import::rows::{Format, Shape};
-use crate::node::kv::import::text::Encoding;
+use crate::data::about::PageNotes;
+use crate::data::imports::Imports;
+use crate::data::{about, wizard};
+use crate::page::{Answer, Visit};
+use crate::upload::{Fields, Upload};
+use crate::{data, page, show};
+use ringfort_base::compressed;
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, host};
+use ringfort_node::Node;
+use ringfort_node::kv::import::ImportOptions;
+use ringfort_node::kv::import::row_write::ExistingRow;
+use ringfort_node::kv::import::rows::{Format, Shape};
+use ringfort_node::kv::import::text::Encoding;
 
 /// `POST /data/{bucket}/import`.
 pub async fn import(

@@ -5,16 +5,16 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 
-use crate::console::data::promise;
-use crate::console::data::promise::Promise;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{data, page, show};
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::kv::buckets::BucketOptions;
-use crate::proto::kv::bucket::{Class, Definition, Kind};
-use crate::proto::kv::key;
+use crate::data::promise;
+use crate::data::promise::Promise;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::kv::buckets::BucketOptions;
+use ringfort_proto::kv::bucket::{Class, Definition, Kind};
+use ringfort_proto::kv::key;
 
 /// Bytes of the form: a name and four short answers.
 const FORM_BYTES_MAX: usize = 8 * 1024;
@@ -156,8 +156,8 @@ fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::Answers;
-    use crate::console::form::Form;
-    use crate::proto::kv::bucket::Kind;
+    use crate::form::Form;
+    use ringfort_proto::kv::bucket::Kind;
 
     #[test]
     fn every_combination_of_answers_is_a_valid_bucket_and_weak_only_where_stale_is_fine() {

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::extract::State;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{CONVERGENCE_ROWS_MAX, MEMBERS_ROWS_MAX};
-use crate::console::members::Light;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{page, show};
-use crate::node::Node;
-use crate::node::cluster::repair::nodes::NodeConvergence;
-use crate::node::cluster::repair::view::{Convergence, Done, PartitionConvergence};
-use crate::proto::diagnostics::agree::{Part, Verdict};
+use crate::members::Light;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONVERGENCE_ROWS_MAX, MEMBERS_ROWS_MAX};
+use ringfort_node::Node;
+use ringfort_node::cluster::repair::nodes::NodeConvergence;
+use ringfort_node::cluster::repair::view::{Convergence, Done, PartitionConvergence};
+use ringfort_proto::diagnostics::agree::{Part, Verdict};
 
 #[cfg(test)]
 mod tests;

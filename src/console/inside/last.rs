@@ -1,11 +1,11 @@
 //! The last minutes of a machine that is gone, drawn: what its figures were at its end and at the highest, charts of those
 //! that explain most, and how people read each.
 
-use crate::base::time;
-use crate::console::chart::{Chart, Line, Plot, Unit};
-use crate::console::{chart, show};
-use crate::node::diagnostics::blackbox::last_minutes::{LastView, LookView};
-use crate::proto::diagnostics::logline::text;
+use crate::chart::{Chart, Line, Plot, Unit};
+use crate::{chart, show};
+use ringfort_base::time;
+use ringfort_node::diagnostics::blackbox::last_minutes::{LastView, LookView};
+use ringfort_proto::diagnostics::logline::text;
 
 /// Letters of a line of the log on this page; the rest is on the page of the log.
 const LINE_BYTES_MAX: usize = 300;
@@ -81,11 +81,11 @@ pub fn draw(view: &LastView) -> Last {
     }
 }
 
-fn said(line: &crate::node::diagnostics::logs::merged::LineView) -> LogRow {
+fn said(line: &ringfort_node::diagnostics::logs::merged::LineView) -> LogRow {
     let mut words = text::body(&line.record);
     text::cut(&mut words, LINE_BYTES_MAX);
     let level = line.record.level;
-    LogRow { at: line.at.clone(), kind: crate::console::logs::kind(&level), level: level.name(), text: words }
+    LogRow { at: line.at.clone(), kind: crate::logs::kind(&level), level: level.name(), text: words }
 }
 
 /// None where it was 0 all the time.
@@ -174,8 +174,8 @@ fn millis(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{charts, row};
-    use crate::base::time;
-    use crate::node::diagnostics::blackbox::last_minutes::LookView;
+    use ringfort_base::time;
+    use ringfort_node::diagnostics::blackbox::last_minutes::LookView;
 
     fn looks(values: &[f64]) -> Vec<LookView> {
         let look = |(at, value): (usize, &f64)| LookView {

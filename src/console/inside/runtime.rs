@@ -8,19 +8,19 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::id::NodeId;
-use crate::console::inside::last;
-use crate::console::inside::last::Last;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::{page, show};
-use crate::http::path;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::blackbox::last_minutes::Around;
-use crate::node::diagnostics::inside::{Inside, TaskView};
-use crate::node::error::NodeError;
-use crate::proto::control::members::MemberState;
+use crate::inside::last;
+use crate::inside::last::Last;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::{page, show};
+use ringfort_base::id::NodeId;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::blackbox::last_minutes::Around;
+use ringfort_node::diagnostics::inside::{Inside, TaskView};
+use ringfort_node::error::NodeError;
+use ringfort_proto::control::members::MemberState;
 
 /// The tree of what runs.
 pub const RUNTIME: &str = "/runtime";
@@ -162,11 +162,11 @@ pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
 /// Bytes, or a dash where the kernel does not tell.
 #[must_use]
 pub fn bytes(bytes: &Option<u64>) -> String {
-    bytes.map_or_else(|| "not known".to_owned(), crate::console::show::size)
+    bytes.map_or_else(|| "not known".to_owned(), crate::show::size)
 }
 
 /// Milliseconds of a processor as people say it.
 #[must_use]
 pub fn cpu(ms: &u64) -> String {
-    if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { crate::console::show::duration(ms / 1000) }
+    if *ms < 10_000 { format!("{ms}\u{a0}ms") } else { crate::show::duration(ms / 1000) }
 }

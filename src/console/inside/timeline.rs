@@ -7,18 +7,18 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::id::NodeId;
-use crate::base::limits::TIMELINE_PAGE;
-use crate::console::alarms::AlarmView;
-use crate::console::page::{Answer, Page, Refused, Section, Visit};
-use crate::console::show::Prose;
-use crate::console::{alarms, page, show};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::node::diagnostics::timeline::{EntryView, Filter};
-use crate::proto::diagnostics::event::Kind;
-use crate::proto::diagnostics::logline::text;
+use crate::alarms::AlarmView;
+use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::show::Prose;
+use crate::{alarms, page, show};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::TIMELINE_PAGE;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::timeline::{EntryView, Filter};
+use ringfort_proto::diagnostics::event::Kind;
+use ringfort_proto::diagnostics::logline::text;
 
 /// The page.
 pub const TIMELINE: &str = "/timeline";

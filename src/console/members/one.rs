@@ -7,21 +7,21 @@ use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::http::request::Parts;
 
-use crate::base::id::NodeId;
-use crate::console::form::Form;
-use crate::console::members::{Light, Lines};
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, members, page, show};
-use crate::http::problem::Problem;
-use crate::http::{path, query};
-use crate::node::Node;
-use crate::node::cluster::members::{DrainView, FiguresView, MemberView, PastView};
-use crate::node::cluster::plan::Removal;
-use crate::node::cluster::ring::{PartitionView, RingView, TransferView, is_among};
-use crate::node::error::NodeError;
-use crate::proto::access::scope::Need;
-use crate::proto::cluster::member::view::MayReturn;
-use crate::proto::control::members::MemberState;
+use crate::form::Form;
+use crate::members::{Light, Lines};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, members, page, show};
+use ringfort_base::id::NodeId;
+use ringfort_http::problem::Problem;
+use ringfort_http::{path, query};
+use ringfort_node::Node;
+use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView, PastView};
+use ringfort_node::cluster::plan::Removal;
+use ringfort_node::cluster::ring::{PartitionView, RingView, TransferView, is_among};
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::control::members::MemberState;
 
 /// One machine's page, as axum matches it.
 pub const ONE: &str = "/members/{id}";
@@ -358,8 +358,8 @@ pub async fn invite(State(node): State<Node>, visit: Visit, request: Request) ->
 #[cfg(test)]
 mod tests {
     use super::{TIMES, ranges};
-    use crate::base::time;
-    use crate::console::{members, ring};
+    use crate::{members, ring};
+    use ringfort_base::time;
 
     #[test]
     fn every_time_that_is_offered_is_one() {

@@ -6,15 +6,15 @@ use std::time::Duration;
 use askama::Template;
 
 use super::{Choice, Members, Row, row, view_of};
-use crate::base::id::NodeId;
-use crate::base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
-use crate::base::time;
-use crate::console::page::{Page, Section, Theme};
-use crate::http::query::Query;
-use crate::node::access::Caller;
-use crate::node::cluster::members::{DrainView, FiguresView, MemberView};
-use crate::node::cluster::survival::Survives;
-use crate::proto::control::members::MemberState;
+use crate::page::{Page, Section, Theme};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
+use ringfort_base::time;
+use ringfort_http::query::Query;
+use ringfort_node::access::Caller;
+use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView};
+use ringfort_node::cluster::survival::Survives;
+use ringfort_proto::control::members::MemberState;
 
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;
@@ -57,7 +57,7 @@ fn member(id: u64) -> MemberView {
 }
 
 fn weight(html: &str) -> usize {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("static");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../static");
     let loaded = LOADED.iter().map(|file| dir.join(file).metadata().unwrap().len());
     html.len() + usize::try_from(loaded.sum::<u64>()).unwrap()
 }

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::base::time;
-use crate::console::alarms::Names;
-use crate::console::chart;
-use crate::console::chart::{Chart, Line, Mark, Plot, Unit};
-use crate::console::overview::NAMES;
-use crate::node::diagnostics::activity::{Activity, MachineActivity};
-use crate::node::diagnostics::series::{OperationSample, Range, Sample};
-use crate::proto::diagnostics::logline::text;
+use crate::alarms::Names;
+use crate::chart;
+use crate::chart::{Chart, Line, Mark, Plot, Unit};
+use crate::overview::NAMES;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_node::diagnostics::activity::{Activity, MachineActivity};
+use ringfort_node::diagnostics::series::{OperationSample, Range, Sample};
+use ringfort_proto::diagnostics::logline::text;
 
 /// Reads and writes: what devices do, and whose latency people watch.
 const WATCHED: [usize; 2] = [0, 1];
@@ -172,9 +172,9 @@ fn width_ms(range: Range) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::Slots;
-    use crate::base::id::NodeId;
-    use crate::node::diagnostics::activity::{Activity, MachineActivity};
-    use crate::node::diagnostics::series::{OperationSample, Range, Sample};
+    use ringfort_base::id::NodeId;
+    use ringfort_node::diagnostics::activity::{Activity, MachineActivity};
+    use ringfort_node::diagnostics::series::{OperationSample, Range, Sample};
 
     fn machine(offset_ms: u64, count: u32) -> MachineActivity {
         let operation = OperationSample { count, failed: 0, p50_us: Some(count), p99_us: Some(count * 10) };

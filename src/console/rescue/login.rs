@@ -4,15 +4,15 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::{Uri, header};
 
-use crate::base::redact::Redacted;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Visit};
-use crate::console::rescue::Frame;
-use crate::console::{page, show, theme};
-use crate::http::cookie;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::diagnostics::rescue::Rescue;
+use crate::form::Form;
+use crate::page::{Answer, Visit};
+use crate::rescue::Frame;
+use crate::{page, show, theme};
+use ringfort_base::redact::Redacted;
+use ringfort_http::cookie;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::diagnostics::rescue::Rescue;
 
 #[derive(Template)]
 #[template(path = "rescue/sign_in.html")]

@@ -5,24 +5,24 @@ use axum::extract::State;
 use axum::http::{Uri, header};
 use axum::response::IntoResponse;
 
-use crate::base::limits::LOG_ROWS_MAX;
-use crate::console::crashes::View;
-use crate::console::logs::{FilterForm, LOGS, Row};
-use crate::console::page::{Answer, Visit};
-use crate::console::rescue::{DISK, Frame, OVERVIEW};
-use crate::console::{crashes, logs, page};
-use crate::http::logs::read_by;
-use crate::http::path;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::diagnostics::bundle::BundleOptions;
-use crate::node::diagnostics::logs::merged::LogPage;
-use crate::node::diagnostics::rescue::Rescue;
-use crate::node::diagnostics::rescue::examine::ExaminingView;
-use crate::node::diagnostics::rescue::look::Overview;
-use crate::proto::access::scope::Need;
-use crate::proto::diagnostics::crash::Report;
-use crate::proto::diagnostics::logline::text;
+use crate::crashes::View;
+use crate::logs::{FilterForm, LOGS, Row};
+use crate::page::{Answer, Visit};
+use crate::rescue::{DISK, Frame, OVERVIEW};
+use crate::{crashes, logs, page};
+use ringfort_base::limits::LOG_ROWS_MAX;
+use ringfort_http::logs::read_by;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::diagnostics::bundle::BundleOptions;
+use ringfort_node::diagnostics::logs::merged::LogPage;
+use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_node::diagnostics::rescue::examine::ExaminingView;
+use ringfort_node::diagnostics::rescue::look::Overview;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::crash::Report;
+use ringfort_proto::diagnostics::logline::text;
 
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]
@@ -69,7 +69,7 @@ struct CrashesPage {
 
 /// `GET /crashes`.
 pub async fn crashes(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &crate::http::crashes::PARAMETERS)?;
+    let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
     let view = View::of(&query, async |meant| Ok(rescue.crashes(meant).await?)).await?;
     let page = Frame::new(&rescue, &visit, crashes::LIST, "Crashes");
     page::render(&CrashesPage { page, view })

@@ -1,16 +1,16 @@
 //! *What if…* on the page of the ring: a machine is added, lost, or gets another share. The question is in the address, so that it
 //! can be sent to somebody; nothing changes.
 
-use crate::base::id::NodeId;
-use crate::base::limits::{NAME_BYTES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX};
-use crate::console::page::Refused;
-use crate::console::show;
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::proto::cluster::ring::layout::Candidate;
-use crate::proto::cluster::ring::survives::Survives;
-use crate::proto::cluster::ring::what_if::{Change, Outcome};
+use crate::page::Refused;
+use crate::show;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{NAME_BYTES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_proto::cluster::ring::layout::Candidate;
+use ringfort_proto::cluster::ring::survives::Survives;
+use ringfort_proto::cluster::ring::what_if::{Change, Outcome};
 
 /// What a question consists of.
 pub const PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];

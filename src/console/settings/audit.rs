@@ -4,12 +4,12 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::console::page;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::http::problem::Problem;
-use crate::http::query::Query;
-use crate::node::Node;
-use crate::proto::access::audit::{Chain, EntryDocument, Via};
+use crate::page;
+use crate::page::{Answer, Page, Section, Visit};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_proto::access::audit::{Chain, EntryDocument, Via};
 
 /// Entries on one page: a screen or two.
 const ENTRIES: usize = 50;

@@ -3,16 +3,16 @@
 use askama::Template;
 use axum::extract::{Request, State};
 
-use crate::base::limits::IMPORT_STALL_TIMEOUT;
-use crate::console::data::upload::without_flags;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::upload::Upload;
-use crate::console::{page, show};
-use crate::http::body;
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::kv::backup::BackupFile;
-use crate::node::kv::backup::restore::{RestoreOptions, RestoreReport};
+use crate::data::upload::without_flags;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::upload::Upload;
+use crate::{page, show};
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::kv::backup::BackupFile;
+use ringfort_node::kv::backup::restore::{RestoreOptions, RestoreReport};
 
 #[derive(Template)]
 #[template(path = "settings/backups.html")]

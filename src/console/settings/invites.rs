@@ -4,11 +4,11 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::console::page;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::http::path;
-use crate::node::Node;
-use crate::node::cluster::invites::InviteView;
+use crate::page;
+use crate::page::{Answer, Page, Section, Visit};
+use ringfort_http::path;
+use ringfort_node::Node;
+use ringfort_node::cluster::invites::InviteView;
 
 #[derive(Template)]
 #[template(path = "settings/invites.html")]

@@ -4,15 +4,15 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::base::redact::Redacted;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, login, page, show};
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::access::session::Session;
-use crate::proto::access::audit::Via;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, login, page, show};
+use ringfort_base::redact::Redacted;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::access::session::Session;
+use ringfort_proto::access::audit::Via;
 
 /// The page's path.
 pub const PATH: &str = "/settings/password";

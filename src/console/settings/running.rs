@@ -6,13 +6,13 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::base::time;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{page, show};
-use crate::node::Node;
-use crate::node::access::certificate::{Authority, CertificateView};
-use crate::node::settings::Settings;
-use crate::proto::access::scope::Need;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_base::time;
+use ringfort_node::Node;
+use ringfort_node::access::certificate::{Authority, CertificateView};
+use ringfort_node::settings::Settings;
+use ringfort_proto::access::scope::Need;
 
 /// Has the configuration read anew.
 pub const RELOAD: &str = "/settings/configuration/reload";
@@ -78,7 +78,7 @@ pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
         Ok(_) => Ok(page::see_other("/settings/configuration?done=read")),
         Err(error) => {
             let problem = error.into();
-            let wrong = show::sentence(&crate::http::problem::Problem::clone(&problem).detail);
+            let wrong = show::sentence(&ringfort_http::problem::Problem::clone(&problem).detail);
             page::render_refused(&problem, &Configuration { wrong, ..configuration_page(&node, &visit) })
         }
     }

@@ -4,17 +4,17 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::base::redact::Redacted;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, overview, page, settings, show};
-use crate::http::problem::Problem;
-use crate::http::{path, query};
-use crate::node::Node;
-use crate::node::access::TokenView;
-use crate::node::error::NodeError;
-use crate::proto::access::rights::Rights;
-use crate::proto::access::scope::{Need, Scope};
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, overview, page, settings, show};
+use ringfort_base::redact::Redacted;
+use ringfort_http::problem::Problem;
+use ringfort_http::{path, query};
+use ringfort_node::Node;
+use ringfort_node::access::TokenView;
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::{Need, Scope};
 
 /// One token's page, as axum matches it.
 pub const ONE: &str = "/settings/tokens/{id}";

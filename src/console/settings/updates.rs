@@ -4,18 +4,18 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::base::limits::IMPORT_STALL_TIMEOUT;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::upload::Upload;
-use crate::console::{form, page, show};
-use crate::http::body;
-use crate::http::problem::Problem;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::node::update::Order;
-use crate::node::update::view::{MachineView, UpdateView};
-use crate::proto::access::scope::Need;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::upload::Upload;
+use crate::{form, page, show};
+use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_http::body;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::update::Order;
+use ringfort_node::update::view::{MachineView, UpdateView};
+use ringfort_proto::access::scope::Need;
 
 /// The page, and where a file goes.
 pub const PATH: &str = "/settings/updates";

@@ -4,17 +4,17 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
-use crate::base::redact::Redacted;
-use crate::base::time;
-use crate::console::form::Form;
-use crate::console::page::{Answer, Page, Section, Visit};
-use crate::console::{form, login, page, settings, show};
-use crate::http::problem::Problem;
-use crate::http::{host, path};
-use crate::node::Node;
-use crate::node::access::users::UserView;
-use crate::node::error::NodeError;
-use crate::proto::access::scope::Scope;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{form, login, page, settings, show};
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::{host, path};
+use ringfort_node::Node;
+use ringfort_node::access::users::UserView;
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::scope::Scope;
 
 /// One user's page, as axum matches it.
 pub const ONE: &str = "/settings/users/{name}";
@@ -161,7 +161,7 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Requ
 pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _body) = request.into_parts();
     let user = one(&node, &parts.uri)?;
-    let made = node.make_link(&visit.caller, &user.name, crate::base::limits::SIGN_IN_LINK_TTL).await?;
+    let made = node.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
     let link = format!("{}/sign-in/link/{}", host::origin(&node, &parts), made.code.reveal());
     let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
     let link_until = time::rfc3339(made.expires_ms);

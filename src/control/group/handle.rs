@@ -6,16 +6,16 @@ use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
 use openraft::{SnapshotMeta, Vote};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_STATE_BYTES_MAX};
-use crate::base::time;
-use crate::control::group::{Group, Inner, draw, now_ms};
-use crate::control::machine;
-use crate::control::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
-use crate::control::types::{Ballot, Id, Line, MembershipEntry};
-use crate::proto::control::Command;
-use crate::proto::control::members::Change;
+use crate::group::{Group, Inner, draw, now_ms};
+use crate::machine;
+use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
+use crate::types::{Ballot, Id, Line, MembershipEntry};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_STATE_BYTES_MAX};
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::Change;
 
 impl Group {
     /// Answers what came over the lane from this node, whose certificate says who it is.

@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::group::{Inner, draw, ended, now_ms, spawn};
+use crate::message::{Request, Response};
+use crate::types::Members;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     CONTROL_CONTACT_EVERY, CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK, CONTROL_TICK_ALONE,
 };
-use crate::base::time;
-use crate::control::group::{Inner, draw, ended, now_ms, spawn};
-use crate::control::message::{Request, Response};
-use crate::control::types::Members;
-use crate::proto::control::election::Step;
+use ringfort_base::time;
+use ringfort_proto::control::election::Step;
 
 /// Keeps a group until it is closed or gone.
 pub async fn keep(group: Weak<Inner>) {

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::{ChangeMembers, EmptyNode};
 use tokio::time::timeout;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{CONTROL_CAUGHT_UP, CONTROL_CHANGE_WAIT};
-use crate::base::time;
-use crate::control::group::{Group, Inner};
-use crate::proto::control::voters;
-use crate::proto::control::voters::{Candidate, Change, Present};
+use crate::group::{Group, Inner};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONTROL_CAUGHT_UP, CONTROL_CHANGE_WAIT};
+use ringfort_base::time;
+use ringfort_proto::control::voters;
+use ringfort_proto::control::voters::{Candidate, Change, Present};
 
 impl Group {
     /// To be called on every node whenever members or who of them is up changes, and every few seconds: for how long a

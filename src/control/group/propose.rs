@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::time::timeout;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_PATIENCE};
-use crate::base::{codec, time};
-use crate::control::consensus::{Consensus, Proposal, ProposeError};
-use crate::control::group::{Group, Inner, spawn};
-use crate::control::lane::LaneError;
-use crate::control::message::{Proposed, Request, Response};
-use crate::proto::control::{Applied, Command, State};
+use crate::consensus::{Consensus, Proposal, ProposeError};
+use crate::group::{Group, Inner, spawn};
+use crate::lane::LaneError;
+use crate::message::{Proposed, Request, Response};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_PATIENCE};
+use ringfort_base::{codec, time};
+use ringfort_proto::control::{Applied, Command, State};
 
 impl Consensus for Group {
     fn propose(&self, command: Command) -> Proposal<'_> {

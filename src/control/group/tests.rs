@@ -9,16 +9,16 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::{Birth, Group};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time;
-use crate::control::consensus::{Consensus, ProposeError};
-use crate::control::lane::{Call, LaneError, RaftLane};
-use crate::proto::cluster::durability::VoteGuard;
-use crate::proto::control;
-use crate::proto::control::voters::Candidate;
-use crate::proto::control::{Applied, Command, State};
-use crate::proto::kv::bucket::Definition;
-use crate::store::journal::recovery;
+use crate::consensus::{Consensus, ProposeError};
+use crate::lane::{Call, LaneError, RaftLane};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::time;
+use ringfort_proto::cluster::durability::VoteGuard;
+use ringfort_proto::control;
+use ringfort_proto::control::voters::Candidate;
+use ringfort_proto::control::{Applied, Command, State};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_store::journal::recovery;
 
 mod alone;
 mod faults;

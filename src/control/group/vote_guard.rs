@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::base::id::NodeId;
-use crate::control::group::{Group, Inner};
-use crate::control::lane::LaneError;
-use crate::control::message::Status;
-use crate::control::types::{Ballot, Members};
-use crate::proto::cluster::durability::VoteGuard;
+use crate::group::{Group, Inner};
+use crate::lane::LaneError;
+use crate::message::Status;
+use crate::types::{Ballot, Members};
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::durability::VoteGuard;
 
 impl Group {
     /// Whether others vote besides this node, as far as it knows.

@@ -5,10 +5,10 @@ use std::ops::RangeBounds;
 
 use openraft::{Entry, EntryPayload};
 
-use crate::control::log::record::{Base, Record};
-use crate::control::types::{Ballot, Id, Members, Types};
-use crate::store::journal::writer::Sequence;
-use crate::store::journal::{JournalError, Position};
+use crate::log::record::{Base, Record};
+use crate::types::{Ballot, Id, Members, Types};
+use ringfort_store::journal::writer::Sequence;
+use ringfort_store::journal::{JournalError, Position};
 
 /// An entry and where it is.
 struct LoggedEntry {

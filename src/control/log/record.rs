@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::codec::DecodeError;
-use crate::control::types::{Ballot, Id, Line};
+use crate::types::{Ballot, Id, Line};
+use ringfort_base::codec;
+use ringfort_base::codec::DecodeError;
 
 /// The stored format: a new variant is no new format, and neither is a new command. 1 held bare commands of a lone node
 /// that was no group.

@@ -7,13 +7,13 @@ use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
 use super::Log;
-use crate::base::id::{ClusterId, NodeId};
-use crate::control::machine::Machine;
-use crate::control::match_index::Matched;
-use crate::control::snapshot;
-use crate::control::snapshot::Writer;
-use crate::control::types::Types;
-use crate::store::journal::recovery::Birth;
+use crate::machine::Machine;
+use crate::match_index::Matched;
+use crate::snapshot;
+use crate::snapshot::Writer;
+use crate::types::Types;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_store::journal::recovery::Birth;
 
 struct Stores;
 

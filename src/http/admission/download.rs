@@ -6,8 +6,8 @@ use axum::http::header;
 use axum::response::Response;
 use futures_util::StreamExt;
 
-use crate::node::Node;
-use crate::proto::access::credential::Credential;
+use ringfort_node::Node;
+use ringfort_proto::access::credential::Credential;
 
 /// Checks the credential before each piece. The body then fails instead of ending, so no client takes it for complete.
 /// Event streams check for themselves, because they tell the client why they end.

@@ -13,19 +13,19 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
-use crate::base::id::NodeId;
-use crate::base::limits::ARRIVALS_MAX;
-use crate::base::open_files;
-use crate::net::peer::count::Count;
-use crate::net::peer::courier::Courier;
-use crate::net::peer::guest::UnauthenticatedPeer;
-use crate::net::peer::serve::Admitted;
-use crate::net::peer::stream::{Ended, Stream};
-use crate::net::peer::twins::{DuplicateNode, Met};
-use crate::net::peer::{Shared, stream};
-use crate::net::tls;
-use crate::net::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
-use crate::net::wire::{FrameError, Kind, Lane};
+use crate::peer::count::Count;
+use crate::peer::courier::Courier;
+use crate::peer::guest::UnauthenticatedPeer;
+use crate::peer::serve::Admitted;
+use crate::peer::stream::{Ended, Stream};
+use crate::peer::twins::{DuplicateNode, Met};
+use crate::peer::{Shared, stream};
+use crate::tls;
+use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
+use crate::wire::{FrameError, Kind, Lane};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ARRIVALS_MAX;
+use ringfort_base::open_files;
 
 /// Where no connection can be accepted, as without file descriptors: how long until it is tried again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -191,7 +191,7 @@ async fn introduce(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
         Ok(hello) => arrival.judge(shared, hello).await,
         // Written in a layout of another time: what is said back stays the same for ever.
         Err((Count::FrameUnknown, _)) => {
-            let text = format!("a frame of layout {} is understood here", crate::net::wire::LAYOUT);
+            let text = format!("a frame of layout {} is understood here", crate::wire::LAYOUT);
             arrival.refuse(shared, Count::FrameUnknown, Reason::Versions, text).await
         }
         Err((count, ended)) => {

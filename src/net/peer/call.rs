@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::net::peer::lane::Answer;
-use crate::net::peer::{CallError, Peer};
-use crate::net::wire::Lane;
+use crate::peer::lane::Answer;
+use crate::peer::{CallError, Peer};
+use crate::wire::Lane;
 
 pub(super) struct PendingCall {
     answer: oneshot::Receiver<Answer>,

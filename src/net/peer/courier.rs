@@ -8,16 +8,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::net::TcpStream;
 
-use crate::base::id::NodeId;
-use crate::base::limits::PEER_CLOSE_TIMEOUT;
-use crate::net::peer::arrive::{ArrivalPermit, Incoming};
-use crate::net::peer::count::Count;
-use crate::net::peer::stream::{Ended, Stream};
-use crate::net::peer::{Shared, stream};
-use crate::net::resolve;
-use crate::net::tls::{PeerIdentity, PeerTls};
-use crate::net::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::net::wire::{FrameError, Kind, Silence};
+use crate::peer::arrive::{ArrivalPermit, Incoming};
+use crate::peer::count::Count;
+use crate::peer::stream::{Ended, Stream};
+use crate::peer::{Shared, stream};
+use crate::resolve;
+use crate::tls::{PeerIdentity, PeerTls};
+use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
+use crate::wire::{FrameError, Kind, Silence};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
 /// A courier of an admitted node. All that can be done with it is [`Courier::serve`].
 pub(super) struct Courier {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::net::wire::Lane;
+use crate::wire::Lane;
+use ringfort_base::id::NodeId;
 
 /// Cut for all nodes, and for single ones.
 #[derive(Debug, Default)]
@@ -38,8 +38,8 @@ impl Cuts {
 #[cfg(test)]
 mod tests {
     use super::Cuts;
-    use crate::base::id::NodeId;
-    use crate::net::wire::Lane;
+    use crate::wire::Lane;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn cuts_are_for_all_or_for_one_and_heal_the_same_way() {

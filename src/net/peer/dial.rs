@@ -8,22 +8,22 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::base::backoff::Backoff;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::peer::count::Count;
+use crate::peer::lane::OutLane;
+use crate::peer::stream::{Ended, Reader, Stream};
+use crate::peer::trouble::Trouble;
+use crate::peer::twins::{DuplicateNode, Met};
+use crate::peer::{CallError, LaneState, Peer, Shared, stream};
+use crate::resolve::ResolveError;
+use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
+use crate::wire::{Frame, FrameError, Kind, Lane, Silence};
+use crate::{neighbours, resolve, routes, tls};
+use ringfort_base::backoff::Backoff;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_PING_EVERY, PEER_REDIAL_FIRST, PEER_REDIAL_MAX, PEER_SILENCE_MAX,
 };
-use crate::base::{rng, time};
-use crate::net::peer::count::Count;
-use crate::net::peer::lane::OutLane;
-use crate::net::peer::stream::{Ended, Reader, Stream};
-use crate::net::peer::trouble::Trouble;
-use crate::net::peer::twins::{DuplicateNode, Met};
-use crate::net::peer::{CallError, LaneState, Peer, Shared, stream};
-use crate::net::resolve::ResolveError;
-use crate::net::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
-use crate::net::wire::{Frame, FrameError, Kind, Lane, Silence};
-use crate::net::{neighbours, resolve, routes, tls};
+use ringfort_base::{rng, time};
 
 /// The lane whose round trips are timed: what goes over it is small, and nobody's disk is waited for.
 pub(super) const TIMED: Lane = Lane::Gossip;

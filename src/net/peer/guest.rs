@@ -9,15 +9,15 @@ use futures_util::FutureExt;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
-use crate::net::peer::arrive::{ArrivalPermit, Incoming};
-use crate::net::peer::count::Count;
-use crate::net::peer::stream::{Ended, Stream};
-use crate::net::peer::{Shared, stream};
-use crate::net::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::net::wire::{FrameError, Kind, Silence};
-use crate::net::{resolve, tls};
+use crate::peer::arrive::{ArrivalPermit, Incoming};
+use crate::peer::count::Count;
+use crate::peer::stream::{Ended, Stream};
+use crate::peer::{Shared, stream};
+use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
+use crate::wire::{FrameError, Kind, Silence};
+use crate::{resolve, tls};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
 
 /// Bytes of a guest's question and of its answer: a frame without its head.
 pub const GUEST_BODY_BYTES_MAX: usize = GUEST_FRAME_BYTES_MAX - 32;

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
-use crate::base::limits::PEER_CALLS_MAX;
-use crate::base::time;
-use crate::net::peer::round_trips::{Pings, RoundTrips};
-use crate::net::peer::stream::{LastReceived, Queue};
-use crate::net::peer::trouble::Trouble;
-use crate::net::peer::waiting::Waiting;
-use crate::net::peer::{CallError, LaneState, NotSent};
-use crate::net::wire::{Kind, Lane, Ready};
+use crate::peer::round_trips::{Pings, RoundTrips};
+use crate::peer::stream::{LastReceived, Queue};
+use crate::peer::trouble::Trouble;
+use crate::peer::waiting::Waiting;
+use crate::peer::{CallError, LaneState, NotSent};
+use crate::wire::{Kind, Lane, Ready};
+use ringfort_base::limits::PEER_CALLS_MAX;
+use ringfort_base::time;
 
 /// What becomes of a question.
 pub(super) type Answer = Result<Vec<u8>, CallError>;

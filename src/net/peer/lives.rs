@@ -4,7 +4,7 @@
 
 use tokio::sync::watch;
 
-use crate::net::wire::hello::Life;
+use crate::wire::hello::Life;
 
 /// The life that counts; none before the first connection.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::Lives;
-    use crate::net::wire::hello::Life;
+    use crate::wire::hello::Life;
 
     #[test]
     fn the_later_life_counts_as_long_as_it_is_heard() {

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::base::limits::{PING_LATE, PINGS_KEPT, ROUND_TRIPS_KEPT};
+use ringfort_base::limits::{PING_LATE, PINGS_KEPT, ROUND_TRIPS_KEPT};
 
 /// The last pings to a peer. TCP hides a lost packet, but not the wait for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,8 +69,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{Pings, RoundTrips};
-    use crate::base::limits::ROUND_TRIPS_KEPT;
-    use crate::base::time;
+    use ringfort_base::limits::ROUND_TRIPS_KEPT;
+    use ringfort_base::time;
 
     #[test]
     fn late_pings_are_counted_over_connections_and_a_long_way_makes_none_late() {

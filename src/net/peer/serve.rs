@@ -11,16 +11,16 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio_rustls::server::TlsStream;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{PEER_CLOSE_TIMEOUT, PEER_QUESTION_BYTES_MAX, PEER_QUESTIONS_MAX, PEER_SILENCE_MAX};
-use crate::net::peer::arrive::{Arrival, Incoming};
-use crate::net::peer::count::Count;
-use crate::net::peer::stream::{Ended, LastReceived, Queue, Reader, Stream};
-use crate::net::peer::waiting::Waiting;
-use crate::net::peer::{LaneState, Peer, Shared, stream};
-use crate::net::task;
-use crate::net::wire::hello::Life;
-use crate::net::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
+use crate::peer::arrive::{Arrival, Incoming};
+use crate::peer::count::Count;
+use crate::peer::stream::{Ended, LastReceived, Queue, Reader, Stream};
+use crate::peer::waiting::Waiting;
+use crate::peer::{LaneState, Peer, Shared, stream};
+use crate::task;
+use crate::wire::hello::Life;
+use crate::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_QUESTION_BYTES_MAX, PEER_QUESTIONS_MAX, PEER_SILENCE_MAX};
 
 /// What one peer says on one lane, over all of its connections.
 #[derive(Default)]

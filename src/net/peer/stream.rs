@@ -8,12 +8,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::base::limits::{PEER_READ_BYTES, PEER_UNACKED_MAX};
-use crate::base::time;
-use crate::net::wire;
-use crate::net::wire::decode::Decoder;
-use crate::net::wire::hello::{Hello, Refusal};
-use crate::net::wire::{Frame, FrameError, Kind};
+use crate::wire;
+use crate::wire::decode::Decoder;
+use crate::wire::hello::{Hello, Refusal};
+use crate::wire::{Frame, FrameError, Kind};
+use ringfort_base::limits::{PEER_READ_BYTES, PEER_UNACKED_MAX};
+use ringfort_base::time;
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]

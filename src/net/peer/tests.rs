@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use rcgen::{BasicConstraints, Certificate, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use tokio::sync::{Semaphore, watch};
 
-use crate::base::checksum;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::redact::Redacted;
-use crate::net::peer::count::Count;
-use crate::net::peer::twins::DuplicateNode;
-use crate::net::peer::{Inbox, LaneState, Peers, Settings};
-use crate::net::tls::PeerIdentity;
-use crate::net::wire::Lane;
-use crate::proto::access::certificate;
+use crate::peer::count::Count;
+use crate::peer::twins::DuplicateNode;
+use crate::peer::{Inbox, LaneState, Peers, Settings};
+use crate::tls::PeerIdentity;
+use crate::wire::Lane;
+use ringfort_base::checksum;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::redact::Redacted;
+use ringfort_proto::access::certificate;
 
 mod links;
 mod strangers;

@@ -2,8 +2,8 @@
 
 use std::{fmt, io};
 
-use crate::net::peer::dial::DialError;
-use crate::net::tls;
+use crate::peer::dial::DialError;
+use crate::tls;
 
 /// What a failed try says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,8 +83,8 @@ mod tests {
     use std::io;
 
     use super::{Kind, Trouble};
-    use crate::base::id::NodeId;
-    use crate::net::peer::dial::DialError;
+    use crate::peer::dial::DialError;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn what_a_failed_try_says_of_the_machine_is_told_apart() {

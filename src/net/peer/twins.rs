@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::MutexGuard;
 
-use crate::base::id::NodeId;
-use crate::net::peer::{Peer, Shared};
-use crate::net::wire::Lane;
-use crate::net::wire::hello::Life;
+use crate::peer::{Peer, Shared};
+use crate::wire::Lane;
+use crate::wire::hello::Life;
+use ringfort_base::id::NodeId;
 
 /// Where a machine was met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Peer {
 
 #[cfg(test)]
 mod tests {
-    use crate::net::peer::twins::Met;
+    use crate::peer::twins::Met;
 
     #[test]
     fn who_called_is_named_by_the_port_at_which_its_machine_listens_and_by_that_of_no_other() {

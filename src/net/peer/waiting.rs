@@ -1,9 +1,11 @@
 //! The send buffer holds the encoded frames for one connection. The writer takes all of them at once by swapping two
 //! buffers. It does no I/O.
 
-use crate::base::limits::{GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX};
-use crate::net::wire;
-use crate::net::wire::{Lane, Ready};
+use crate::wire;
+use crate::wire::{Lane, Ready};
+use ringfort_base::limits::{
+    GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
+};
 
 /// A bounded queue of frames.
 #[derive(Debug)]
@@ -108,11 +110,11 @@ impl Waiting {
 #[cfg(test)]
 mod tests {
     use super::{Full, Waiting};
-    use crate::base::limits::{
+    use crate::wire::decode::Decoder;
+    use crate::wire::{Kind, Lane, Ready};
+    use ringfort_base::limits::{
         GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
     };
-    use crate::net::wire::decode::Decoder;
-    use crate::net::wire::{Kind, Lane, Ready};
 
     fn push(waiting: &mut Waiting, body: &[u8]) -> Result<(u64, usize), Full> {
         waiting.push(&Ready::new(Kind::Message, 0, body).unwrap())

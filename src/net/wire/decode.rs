@@ -2,9 +2,9 @@
 //! including the sum of all parts. It allocates as the body arrives, so a claimed length costs no memory. An unknown
 //! caller may not send parts.
 
-use crate::base::checksum;
-use crate::base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
-use crate::net::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHORT_HEAD};
+use crate::wire::{Frame, FrameError, Kind, LAYOUT, LENGTH_BYTES, LONG_HEAD, SHORT_HEAD};
+use ringfort_base::checksum;
+use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
 /// One direction of a connection.
 #[derive(Debug)]

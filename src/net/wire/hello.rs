@@ -7,8 +7,8 @@
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features had         12 u8 reason          13 text
 //! ```
 
-use crate::base::limits::REFUSAL_TEXT_BYTES_MAX;
-use crate::net::wire::{FrameError, Lane};
+use crate::wire::{FrameError, Lane};
+use ringfort_base::limits::REFUSAL_TEXT_BYTES_MAX;
 
 /// What a release speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

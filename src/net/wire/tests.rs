@@ -3,10 +3,10 @@
 use proptest::prelude::any;
 use proptest::proptest;
 
-use crate::base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
-use crate::net::wire::decode::Decoder;
-use crate::net::wire::hello::{Hello, Life, Purpose, Reason, Refusal, Versions};
-use crate::net::wire::{BODY_BYTES_MAX, Frame, FrameError, Kind, Lane, Piece, SHORT_HEAD, Silence, encode, first_len};
+use crate::wire::decode::Decoder;
+use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal, Versions};
+use crate::wire::{BODY_BYTES_MAX, Frame, FrameError, Kind, Lane, Piece, SHORT_HEAD, Silence, encode, first_len};
+use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
 /// What a decoder says of bytes that come at once from somebody.
 fn read(bytes: &[u8]) -> Result<Vec<Frame>, FrameError> {

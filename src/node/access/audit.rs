@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::base::codec;
-use crate::node::Node;
-use crate::proto::access::audit::{Anchor, Chain, EntryDocument};
+use crate::Node;
+use ringfort_base::codec;
+use ringfort_proto::access::audit::{Anchor, Chain, EntryDocument};
 
 /// A place in the chain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -17,15 +17,15 @@ use rustls::sign::CertifiedKey;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use crate::base::file::{FileError, Privacy};
-use crate::base::limits::{CERTIFICATE_WARN, PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID, SERVER_NAMES_MAX};
-use crate::base::listen::Listen;
-use crate::base::{codec, file, time};
-use crate::net::interfaces;
-use crate::node::Node;
-use crate::proto::access::certificate;
-use crate::proto::access::certificate::Facts;
-use crate::store::identity::{IdentityError, server};
+use crate::Node;
+use ringfort_base::file::{FileError, Privacy};
+use ringfort_base::limits::{CERTIFICATE_WARN, PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID, SERVER_NAMES_MAX};
+use ringfort_base::listen::Listen;
+use ringfort_base::{codec, file, time};
+use ringfort_net::interfaces;
+use ringfort_proto::access::certificate;
+use ringfort_proto::access::certificate::Facts;
+use ringfort_store::identity::{IdentityError, server};
 
 /// Issued by the cluster's authority.
 const OWN: &str = "own";
@@ -104,7 +104,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    pub(in crate::node) fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
+    pub(crate) fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
         let pem = server::authority(identity_dir)?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes())
             .map_err(|error| IdentityError::Damaged { path: identity_dir.join("ca.pem"), reason: error.to_string() })?;

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::base::time;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::control::members::MemberState;
-use crate::store::identity::removed;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::time;
+use ringfort_proto::control::members::MemberState;
+use ringfort_store::identity::removed;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 

@@ -6,11 +6,11 @@ use argon2::password_hash::SaltString;
 use argon2::{Argon2, PasswordHash, PasswordHasher, PasswordVerifier};
 use tokio::sync::Semaphore;
 
-use crate::base::limits::{PASSWORD_HASHES_MAX, PASSWORD_HASHES_WAITING_MAX};
-use crate::base::redact::Redacted;
-use crate::base::rng;
-use crate::node::error::NodeError;
-use crate::node::worker;
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_base::limits::{PASSWORD_HASHES_MAX, PASSWORD_HASHES_WAITING_MAX};
+use ringfort_base::redact::Redacted;
+use ringfort_base::rng;
 
 /// Checked where there is no hash to check, so that an unknown name takes as long as a known one. Nobody's: its hash is
 /// no password's.
@@ -87,7 +87,7 @@ mod tests {
     use argon2::PasswordHash;
 
     use super::{NOBODYS, hash, verify};
-    use crate::proto::control::NO_PASSWORD;
+    use ringfort_proto::control::NO_PASSWORD;
 
     #[test]
     fn a_password_is_kept_as_argon2id_with_a_salt_of_its_own() {

@@ -1,14 +1,14 @@
 //! Copies the operators to `identity/operators` for the rescue console, at the start and after each change. An operator
 //! is a user who has a password and may observe the node.
 
-use crate::base::limits::OPERATORS_EVERY;
-use crate::node::access::departure;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::access::scope::Need;
-use crate::proto::control::{NO_PASSWORD, State, User};
-use crate::store::identity::operators;
-use crate::store::identity::operators::{Operator, Operators};
+use crate::access::departure;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::limits::OPERATORS_EVERY;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::{NO_PASSWORD, State, User};
+use ringfort_store::identity::operators;
+use ringfort_store::identity::operators::{Operator, Operators};
 
 impl Node {
     /// Keeps `identity/` in step with the control state until the node stops: the operators, and the node's own removal.
@@ -62,8 +62,8 @@ fn operators_of(state: &State) -> Operators {
 #[cfg(test)]
 mod tests {
     use super::operators_of;
-    use crate::proto::access::scope::Scope;
-    use crate::proto::control::{NO_PASSWORD, State, User};
+    use ringfort_proto::access::scope::Scope;
+    use ringfort_proto::control::{NO_PASSWORD, State, User};
 
     #[test]
     fn only_who_has_a_password_and_may_see_the_node_is_noted() {

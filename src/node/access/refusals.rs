@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
-use crate::base::time;
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
-use crate::proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
+use crate::Node;
+use ringfort_base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
+use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
 
 /// Refusals of one kind.
 #[derive(Default)]
@@ -42,12 +42,12 @@ impl Refusals {
     }
 
     /// What was refused in the last minute, where it is much.
-    pub(in crate::node) fn many_rejected(&self, asked: u64) -> Option<ManyRejected> {
+    pub(crate) fn many_rejected(&self, asked: u64) -> Option<ManyRejected> {
         self.rejections.lock().many(asked, time::steady_ms().0)
     }
 
     /// Those of the last minute, where they are many.
-    pub(in crate::node) fn many_tokens(&self) -> Option<ManyRefused> {
+    pub(crate) fn many_tokens(&self) -> Option<ManyRefused> {
         self.tokens.lock().many(time::steady_ms().0)
     }
 }
@@ -92,8 +92,8 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::Lines;
-    use crate::base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
-    use crate::base::time;
+    use ringfort_base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
+    use ringfort_base::time;
 
     #[test]
     fn a_few_lines_a_minute_count_what_is_left_out() {

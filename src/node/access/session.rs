@@ -1,22 +1,22 @@
 //! Signs users in with a password, the claim code of a first run, or a one-time link.
-//! [`crate::proto::access::throttle`] slows down guessing. An unknown name takes as long as a known one. No lockout is
+//! [`ringfort_proto::access::throttle`] slows down guessing. An unknown name takes as long as a known one. No lockout is
 //! total: another address still works, and the node's own machine always does.
 
 use std::net::IpAddr;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec, time};
-use crate::node::access::hasher::Hasher;
-use crate::node::access::{BadToken, Caller};
-use crate::node::error::NodeError;
-use crate::node::{Node, access};
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::{Need, Scope};
-use crate::proto::control;
-use crate::proto::control::{Command, Refused, SessionKey};
+use crate::access::hasher::Hasher;
+use crate::access::{BadToken, Caller};
+use crate::error::NodeError;
+use crate::{Node, access};
+use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::control;
+use ringfort_proto::control::{Command, Refused, SessionKey};
 
 pub mod claim;
 pub mod guard;
@@ -28,7 +28,7 @@ use link::Links;
 
 /// What this process keeps in memory for those who want in.
 pub struct SignIns {
-    pub(in crate::node) hasher: Hasher,
+    pub(crate) hasher: Hasher,
     guard: Mutex<Guard>,
     claim: Mutex<Option<Claim>>,
     links: Mutex<Links>,

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::base::redact::Redacted;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::access::password;
-use crate::proto::access::scope::Scope;
-use crate::proto::control::{Applied, Command, NO_PASSWORD, User};
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_proto::access::password;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
 
 /// A user as shown in lists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -118,7 +118,7 @@ impl Node {
     }
 
     /// A user with a password that is good enough.
-    pub(in crate::node) async fn new_user(
+    pub(crate) async fn new_user(
         &self,
         name: &str,
         password: Redacted<String>,
@@ -129,7 +129,7 @@ impl Node {
     }
 
     /// The hash of a password that is good enough.
-    pub(in crate::node) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
+    pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
         password::check(name, password.reveal())
             .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;
         self.0.doorman.hasher.hash(password).await

@@ -2,15 +2,15 @@
 
 use std::net::SocketAddr;
 
-use crate::base::limits::{NODE_ADDRESSES_MAX, REPORT_AGAIN};
-use crate::base::release;
-use crate::control::consensus::Consensus as _;
-use crate::net::interfaces;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::proto::control::Command;
-use crate::proto::control::members::{Announcement, Change, LayoutCommit, Member};
-use crate::proto::message::Notice;
+use crate::Node;
+use crate::error::NodeError;
+use ringfort_base::limits::{NODE_ADDRESSES_MAX, REPORT_AGAIN};
+use ringfort_base::release;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_net::interfaces;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::{Announcement, Change, LayoutCommit, Member};
+use ringfort_proto::message::Notice;
 
 /// Where other nodes reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,12 +126,12 @@ impl Node {
     }
 
     /// Where this node says that others reach it.
-    pub(in crate::node) fn said_at(&self) -> Vec<String> {
+    pub(crate) fn said_at(&self) -> Vec<String> {
         self.0.cluster.said_at.lock().clone()
     }
 
     /// Where the cluster takes this node to be, and it is no more.
-    pub(in crate::node) fn left(&self) -> Vec<String> {
+    pub(crate) fn left(&self) -> Vec<String> {
         let (state, said) = (self.state(), self.said_at());
         let known = state.member(self.who().node).map(|member| member.addresses.clone()).unwrap_or_default();
         known.into_iter().filter(|address| !said.is_empty() && !said.contains(address)).collect()

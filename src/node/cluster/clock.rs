@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::base::limits::{CLOCK_KEPT_EVERY, CLOCK_TICK};
-use crate::base::{checksum, time};
-use crate::node::diagnostics::inside::procfs;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::cluster::clock::{Clock, Reading, Time};
-use crate::store;
+use crate::diagnostics::inside::procfs;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::limits::{CLOCK_KEPT_EVERY, CLOCK_TICK};
+use ringfort_base::{checksum, time};
+use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+use ringfort_store as store;
 
 /// What is done about once an hour.
 const KEEPING: &str = "keeping what is known of the clock";
 
 /// The clock of this machine.
-pub(in crate::node) struct WallClock {
+pub(crate) struct WallClock {
     dir: PathBuf,
     /// Which start of the machine this is.
     boot: u64,
@@ -29,7 +29,7 @@ impl WallClock {
     ///
     /// # Errors
     /// Of the operating system.
-    pub(in crate::node) fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
+    pub(crate) fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
         let name = procfs::boot();
         let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };
         let now = read(boot);
@@ -61,12 +61,12 @@ fn read(boot: u64) -> Reading {
 
 impl Node {
     /// By which time something may be removed for its age.
-    pub(in crate::node) fn time_to_remove(&self) -> Time {
+    pub(crate) fn time_to_remove(&self) -> Time {
         self.0.clock.look().time()
     }
 
     /// By how many milliseconds this machine's clock jumped of late.
-    pub(in crate::node) fn clock_jumped_ms(&self) -> Option<i64> {
+    pub(crate) fn clock_jumped_ms(&self) -> Option<i64> {
         self.0.clock.look().jumped_ms()
     }
 

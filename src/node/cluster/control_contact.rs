@@ -5,13 +5,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::limits::{CONTROL_CONTACT_MAX, CONTROL_CONTACT_PATIENCE, CONTROL_TICK};
-use crate::base::{pulse, time};
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::Need;
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::limits::{CONTROL_CONTACT_MAX, CONTROL_CONTACT_PATIENCE, CONTROL_TICK};
+use ringfort_base::{pulse, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::Need;
 
 /// Whether a caller is let in without contact: the owner of the machine always is.
 fn goes_without(caller: &Caller, need: Need) -> bool {
@@ -76,9 +76,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::goes_without;
-    use crate::node::access::Caller;
-    use crate::proto::access::audit::Via;
-    use crate::proto::access::scope::{Need, Scope};
+    use crate::access::Caller;
+    use ringfort_proto::access::audit::Via;
+    use ringfort_proto::access::scope::{Need, Scope};
 
     #[test]
     fn only_what_operators_and_admins_may_needs_contact_and_the_owner_never_does() {

@@ -6,30 +6,27 @@
 
 use std::path::Path;
 
-use crate::control::recover;
-use crate::node::diagnostics::doctor::offline;
-use crate::node::open::NodeOpenError;
-use crate::proto::control::State;
-use crate::store::data_dir::DataDir;
-use crate::store::disk::FsDisk;
-use crate::store::identity::Identity;
-use crate::store::index::{IndexError, salvage};
-use crate::store::journal::writer::OnPoison;
-use crate::store::journal::{JournalError, Report, recovery};
-use crate::store::marks;
-use crate::store::marks::{MarksError, MarksFile};
-use crate::store::memory::{Loss, MemoryFile};
-use crate::store::partition::open;
-use crate::store::partition::open::{DiskStore, OpenError, Owner};
+use crate::diagnostics::doctor::offline;
+use crate::open::NodeOpenError;
+use ringfort_control::recover;
+use ringfort_proto::control::State;
+use ringfort_store::data_dir::DataDir;
+use ringfort_store::disk::FsDisk;
+use ringfort_store::identity::Identity;
+use ringfort_store::index::{IndexError, salvage};
+use ringfort_store::journal::writer::OnPoison;
+use ringfort_store::journal::{JournalError, Report, recovery};
+use ringfort_store::marks;
+use ringfort_store::marks::{MarksError, MarksFile};
+use ringfort_store::memory::{Loss, MemoryFile};
+use ringfort_store::partition::open;
+use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
 
 /// What a node remembers of journals and of its part in the ring.
 ///
 /// # Errors
 /// [`NodeOpenError`].
-pub(in crate::node) fn open_notes(
-    dir: &DataDir,
-    identity: &Identity,
-) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
+pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
     let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
     let (memory, aside) = MemoryFile::open(&journal).map_err(io)?;
@@ -87,7 +84,7 @@ fn note(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
 ///
 /// # Errors
 /// [`NodeOpenError`].
-pub(in crate::node) fn open_store(
+pub(crate) fn open_store(
     dir: &DataDir,
     identity: &Identity,
     owner: Owner,

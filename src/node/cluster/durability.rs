@@ -18,39 +18,39 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{DOUBT_ASK, DOUBT_PATIENCE, DURABILITY_TICK, MEMORY_EVERY, REPORT_AGAIN};
-use crate::base::{rng, time};
-use crate::control::consensus::Consensus as _;
-use crate::node::cluster::view::{Lane, View, draw, now_ms};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::cluster::durability::{
+use crate::cluster::view::{Lane, View, draw, now_ms};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{DOUBT_ASK, DOUBT_PATIENCE, DURABILITY_TICK, MEMORY_EVERY, REPORT_AGAIN};
+use ringfort_base::{rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::cluster::durability::{
     ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
 };
-use crate::proto::cluster::ring::layout::Assignment;
-use crate::proto::cluster::ring::sources::Sources;
-use crate::proto::control::members::Change;
-use crate::proto::control::{Command, State};
-use crate::proto::message::{Notice, Request, RequestFrame, Response, ResponseFrame};
-use crate::store::identity::Identity;
-use crate::store::marks::Marks;
-use crate::store::memory::{Known, Loss, MemoryFile, Own};
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::message::{Notice, Request, RequestFrame, Response, ResponseFrame};
+use ringfort_store::identity::Identity;
+use ringfort_store::marks::Marks;
+use ringfort_store::memory::{Known, Loss, MemoryFile, Own};
 
 /// How far the two journals were durable as this process, or the first one in doubt, began.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::node) struct Opened {
-    pub(in crate::node) start: u64,
+pub(crate) struct Opened {
+    pub(crate) start: u64,
     /// The journal of the data.
-    pub(in crate::node) data: u64,
+    pub(crate) data: u64,
     /// That of the control group.
-    pub(in crate::node) control: u64,
-    pub(in crate::node) others_vote: bool,
+    pub(crate) control: u64,
+    pub(crate) others_vote: bool,
 }
 
 /// How this node stands, as far as it knows.
-pub(in crate::node) struct DurabilityState {
-    pub(in crate::node) memory: MemoryFile,
+pub(crate) struct DurabilityState {
+    pub(crate) memory: MemoryFile,
     opened: Mutex<Opened>,
     doubts: Mutex<Doubts>,
     whole: AtomicBool,
@@ -82,7 +82,7 @@ impl DurabilityState {
     ///
     /// # Errors
     /// Of the operating system.
-    pub(in crate::node) fn begin(
+    pub(crate) fn begin(
         memory: MemoryFile,
         opened: Opened,
         identity: &Identity,
@@ -118,7 +118,7 @@ impl DurabilityState {
     }
 
     /// Whether it has what it said it had.
-    pub(in crate::node) fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         self.whole.load(Ordering::Acquire)
     }
 }
@@ -129,7 +129,7 @@ fn reach(own: Own, opened: u64, group: u64) -> Reach {
 
 impl Node {
     /// What this node says of itself.
-    pub(in crate::node) fn durable_positions(&self) -> Option<DurablePositions> {
+    pub(crate) fn durable_positions(&self) -> Option<DurablePositions> {
         let stand = &self.0.cluster.stand;
         // First how far it is: what becomes durable later is said later.
         let (data, control) = (self.0.store.journal().durable_group(), self.0.consensus.durable_group());
@@ -145,7 +145,7 @@ impl Node {
     }
 
     /// Another node says how far its journals are durable.
-    pub(in crate::node) fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
+    pub(crate) fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
         if let Some(refuted) = self.0.cluster.stand.memory.hear(from, said) {
             tracing::warn!(%from, "this node speaks of less than it had before; it is told");
             self.say(from, &Notice::YouHad(refuted));
@@ -153,12 +153,12 @@ impl Node {
     }
 
     /// What this node remembers of another.
-    pub(in crate::node) fn remembered(&self, node: NodeId) -> Response {
+    pub(crate) fn remembered(&self, node: NodeId) -> Response {
         Response::Remembered(self.0.cluster.stand.memory.read(|known| known.others.of(node)))
     }
 
     /// Somebody remembers more than this life began with: it was not to be reached while this node asked.
-    pub(in crate::node) fn hear_loss(&self, from: NodeId, remembered: Remembered) {
+    pub(crate) fn hear_loss(&self, from: NodeId, remembered: Remembered) {
         let stand = &self.0.cluster.stand;
         let opened = *stand.opened.lock();
         let (data, control) = stand.memory.read(|known| (known.data, known.control));
@@ -182,7 +182,7 @@ impl Node {
     }
 
     /// Whether this node has to merge anew what it owns.
-    pub(in crate::node) fn is_refilling(&self) -> bool {
+    pub(crate) fn is_refilling(&self) -> bool {
         let stand = &self.0.cluster.stand;
         !stand.is_whole() && stand.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
     }
@@ -482,7 +482,7 @@ fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
 }
 
 /// What a node that has to merge a partition anew merges; none where it owns nothing of it.
-pub(in crate::node) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
+pub(crate) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
     let owns = assignment.lists().any(|list| list.owners.contains(&me));
     owns.then(|| assignment.refill(me, &view.state.numbers()))
 }

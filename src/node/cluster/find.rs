@@ -4,13 +4,13 @@
 use futures_util::future::join_all;
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{PEER_DIAL_TIMEOUT, PEERS_MAX};
-use crate::base::listen::with_port;
-use crate::net::peer::guest;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::proto::control::members::is_address;
+use crate::Node;
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{PEER_DIAL_TIMEOUT, PEERS_MAX};
+use ringfort_base::listen::with_port;
+use ringfort_net::peer::guest;
+use ringfort_proto::control::members::is_address;
 
 /// The port of other nodes where none is given and this one listens to none.
 const PORT: u16 = 7400;

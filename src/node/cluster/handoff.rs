@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{FORGET_AGAIN, HANDOFF_BUSY_PAUSE, HANDOFF_PAUSE_MAX, REPORT_AGAIN, RING_TICK};
-use crate::base::time;
-use crate::control::consensus::Consensus as _;
-use crate::node::access::Caller;
-use crate::node::cluster::durability;
-use crate::node::cluster::handoff::pull::{Pulling, Transfer, Turns};
-use crate::node::cluster::view::View;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::cluster::handoff::Here;
-use crate::proto::control::members::Change;
-use crate::proto::control::part::Pause;
-use crate::proto::control::{Command, Refused};
-use crate::proto::kv::bucket::OutOfRange;
-use crate::proto::kv::key::IndexKey;
-use crate::store::partition::{Decision, StoreError};
+use crate::access::Caller;
+use crate::cluster::durability;
+use crate::cluster::handoff::pull::{Pulling, Transfer, Turns};
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{FORGET_AGAIN, HANDOFF_BUSY_PAUSE, HANDOFF_PAUSE_MAX, REPORT_AGAIN, RING_TICK};
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::cluster::handoff::Here;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::control::part::Pause;
+use ringfort_proto::control::{Command, Refused};
+use ringfort_proto::kv::bucket::OutOfRange;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_store::partition::{Decision, StoreError};
 
 mod anew;
-pub(in crate::node) mod give;
-pub(in crate::node) mod hinted;
-pub(in crate::node) mod pull;
+pub(crate) mod give;
+pub(crate) mod hinted;
+pub(crate) mod pull;
 
 /// How far this node is with the partitions that it is to own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -157,7 +157,7 @@ impl Node {
     }
 
     /// An owner missed a key; it is told when it is back.
-    pub(in crate::node) fn missed(&self, node: NodeId, place: &IndexKey) {
+    pub(crate) fn missed(&self, node: NodeId, place: &IndexKey) {
         // Whether the disk has to know, the keeper of the ring sees.
         let _marked_soon = self.0.cluster.hints.miss(node, place);
     }
@@ -333,9 +333,9 @@ async fn mark(node: &Node, view: &View) -> Result<(), NodeError> {
 
 impl Node {
     /// Changes the marks; returns when that is durable.
-    pub(in crate::node) async fn change_marks(
+    pub(crate) async fn change_marks(
         &self,
-        change: impl FnOnce(&mut crate::store::marks::Marks) + Send + 'static,
+        change: impl FnOnce(&mut ringfort_store::marks::Marks) + Send + 'static,
     ) -> Result<(), NodeError> {
         let node = self.clone();
         let _turn = self.0.cluster.marks_turn.lock().await;
@@ -421,16 +421,16 @@ mod tests {
     use std::sync::Arc;
 
     use super::{Pace, may_give_up};
-    use crate::base::id::{BucketId, ClusterId, NodeId};
-    use crate::base::limits::PARTITIONS;
-    use crate::base::time;
-    use crate::node::cluster::view::View;
-    use crate::proto::cluster::ring::layout::Candidate;
-    use crate::proto::cluster::ring::plan::Plan;
-    use crate::proto::control::members::LayoutCommit;
-    use crate::proto::control::{Birth, Command, State};
-    use crate::proto::kv::bucket::Definition;
-    use crate::proto::kv::key::{IndexKey, Key};
+    use crate::cluster::view::View;
+    use ringfort_base::id::{BucketId, ClusterId, NodeId};
+    use ringfort_base::limits::PARTITIONS;
+    use ringfort_base::time;
+    use ringfort_proto::cluster::ring::layout::Candidate;
+    use ringfort_proto::cluster::ring::plan::Plan;
+    use ringfort_proto::control::members::LayoutCommit;
+    use ringfort_proto::control::{Birth, Command, State};
+    use ringfort_proto::kv::bucket::Definition;
+    use ringfort_proto::kv::key::{IndexKey, Key};
 
     /// All of them adopt and are synced, until nothing is left to do.
     fn finish(state: &mut State) {

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::HINTS_MAX;
-use crate::proto::kv::key::IndexKey;
-use crate::store::marks::MarksFile;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::HINTS_MAX;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_store::marks::MarksFile;
 
 /// What one node missed.
 #[derive(Debug, Default)]
@@ -145,10 +145,10 @@ impl Hints {
 #[cfg(test)]
 mod tests {
     use super::{Due, Hints};
-    use crate::base::id::{BucketId, NodeId};
-    use crate::base::limits::HINTS_MAX;
-    use crate::proto::kv::key::{IndexKey, Key};
-    use crate::store::marks::MarksFile;
+    use ringfort_base::id::{BucketId, NodeId};
+    use ringfort_base::limits::HINTS_MAX;
+    use ringfort_proto::kv::key::{IndexKey, Key};
+    use ringfort_store::marks::MarksFile;
 
     const THERE: NodeId = NodeId(2);
 

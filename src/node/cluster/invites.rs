@@ -2,17 +2,17 @@
 
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::base::time;
-use crate::control::consensus::Consensus as _;
-use crate::control::group::Group;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::Via;
-use crate::proto::access::maker;
-use crate::proto::access::maker::Maker;
-use crate::proto::control::members::{Change, Invite};
-use crate::proto::control::{Applied, Command, Refused};
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::maker;
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::control::members::{Change, Invite};
+use ringfort_proto::control::{Applied, Command, Refused};
 
 /// An invite in a list, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -33,7 +33,7 @@ pub struct Invites<'g> {
 }
 
 impl<'g> Invites<'g> {
-    pub(in crate::node) fn new(group: &'g Group) -> Self {
+    pub(crate) fn new(group: &'g Group) -> Self {
         Self { group }
     }
 
@@ -96,7 +96,7 @@ impl<'g> Invites<'g> {
 
     /// Removes the invites that have ended with their maker. That frees their slots, and nodes of an older release refuse
     /// them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
-    pub(in crate::node) async fn remove_revoked(&self, caller: &Caller) {
+    pub(crate) async fn remove_revoked(&self, caller: &Caller) {
         let (state, now_ms) = (self.group.state(), time::wall_ms());
         for (&id, invite) in state.invites.iter() {
             if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {

@@ -8,24 +8,24 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{JOIN_PATIENCE, NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
-use crate::base::listen::Listen;
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec, listen, release, rng, time};
-use crate::control::consensus::Consensus as _;
-use crate::net::peer::guest;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::{By, Via};
-use crate::proto::cluster::invite;
-use crate::proto::cluster::invite::JoinToken;
-use crate::proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
-use crate::proto::control::members::{Admission, Change, Invite};
-use crate::proto::control::{Applied, Command, Refused};
-use crate::store::identity::{Identity, IdentityError};
-use crate::store::{data_dir, identity};
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{JOIN_PATIENCE, NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
+use ringfort_base::listen::Listen;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, listen, release, rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_net::peer::guest;
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::cluster::invite;
+use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
+use ringfort_proto::control::members::{Admission, Change, Invite};
+use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_store::identity::{Identity, IdentityError};
+use ringfort_store::{data_dir, identity};
 
 /// How long one seed may take to answer.
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -335,10 +335,10 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::{line, spread};
-    use crate::base::id::NodeId;
-    use crate::base::limits::NODE_ADDRESSES_MAX;
-    use crate::base::listen;
-    use crate::proto::cluster::join::Neighbour;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::NODE_ADDRESSES_MAX;
+    use ringfort_base::listen;
+    use ringfort_proto::cluster::join::Neighbour;
 
     #[test]
     fn a_new_machine_serves_devices_as_the_one_that_invites() {

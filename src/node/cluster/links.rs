@@ -6,17 +6,17 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{BREAKS_APART, FLAPS_WINDOW};
-use crate::base::time;
-use crate::net::peer::trouble::{Kind, Trouble};
-use crate::net::peer::{LaneState, LinkView};
-use crate::net::wire::Lane;
-use crate::node::Node;
-use crate::proto::cluster::member::view::{Link, PeerState, Status};
-use crate::proto::cluster::ring::survives;
-use crate::proto::cluster::ring::survives::Margin;
-use crate::proto::control::State;
+use crate::Node;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BREAKS_APART, FLAPS_WINDOW};
+use ringfort_base::time;
+use ringfort_net::peer::trouble::{Kind, Trouble};
+use ringfort_net::peer::{LaneState, LinkView};
+use ringfort_net::wire::Lane;
+use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
+use ringfort_proto::cluster::ring::survives;
+use ringfort_proto::cluster::ring::survives::Margin;
+use ringfort_proto::control::State;
 
 /// Links that are broken now.
 #[derive(Debug, Default)]
@@ -74,12 +74,12 @@ impl Reach {
     }
 
     /// Nodes that this one calls and that do not call it.
-    pub(in crate::node) fn one_way(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn one_way(&self) -> BTreeSet<NodeId> {
         self.one_way.lock().clone()
     }
 
     /// How often connections to a node broke off and were made anew within [`FLAPS_WINDOW`].
-    pub(in crate::node) fn breaks(&self, node: NodeId) -> usize {
+    pub(crate) fn breaks(&self, node: NodeId) -> usize {
         let mut breaks = self.breaks.lock();
         breaks.get_mut(&node).map_or(0, |breaks| {
             breaks.forget(time::mono());
@@ -98,7 +98,7 @@ impl Reach {
     }
 
     /// Notes how it is with the link to a node.
-    pub(in crate::node) fn note(&self, view: &LinkView) -> Link {
+    pub(crate) fn note(&self, view: &LinkView) -> Link {
         self.note_way(view);
         let mut breaks = self.breaks.lock();
         breaks.entry(view.node).or_default().look(view, time::mono());
@@ -126,12 +126,12 @@ impl Reach {
     }
 
     /// What the last try to reach a node said; none where a part of the links to it stands.
-    pub(in crate::node) fn trouble(&self, node: NodeId) -> Option<Trouble> {
+    pub(crate) fn trouble(&self, node: NodeId) -> Option<Trouble> {
         self.broken().get(&node).filter(|broken| !broken.some_pass)?.why.clone()
     }
 
     /// Why a node is not reached, as a sentence that begins with a blank; empty where nothing is known.
-    pub(in crate::node) fn why(&self, node: NodeId) -> String {
+    pub(crate) fn why(&self, node: NodeId) -> String {
         let Some(Broken { why, some_pass, .. }) = self.broken().get(&node).cloned() else { return String::new() };
         if let Some(Trouble { text, .. }) = why.as_ref().filter(|why| why.kind == Kind::Here) {
             return format!(
@@ -180,7 +180,7 @@ impl Node {
 }
 
 /// The loss of how many more machines no request notices, with these there; `None` where nothing is placed.
-pub(in crate::node) fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
+pub(crate) fn margin(state: &State, there: &BTreeSet<NodeId>) -> Option<Margin> {
     survives::survives(&state.layout, there, &state.user_numbers()).strict.map(|margins| margins.machines)
 }
 
@@ -189,13 +189,13 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::Breaks;
-    use crate::base::id::NodeId;
-    use crate::base::time;
-    use crate::net::peer::trouble::{Kind, Trouble};
-    use crate::net::peer::{LaneState, LaneView, LinkView};
-    use crate::net::wire::Lane;
-    use crate::node::cluster::links::Reach;
-    use crate::proto::cluster::member::view::Link;
+    use crate::cluster::links::Reach;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::time;
+    use ringfort_net::peer::trouble::{Kind, Trouble};
+    use ringfort_net::peer::{LaneState, LaneView, LinkView};
+    use ringfort_net::wire::Lane;
+    use ringfort_proto::cluster::member::view::Link;
 
     fn link(states: [LaneState; 4]) -> LinkView {
         let lane = |(lane, state): (Lane, LaneState)| {

@@ -4,18 +4,18 @@
 use futures_util::future;
 use serde::Serialize;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::WHERE_BUDGET;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::cluster::view::{Lane, NotAnswered, View};
-use crate::node::error::NodeError;
-use crate::node::kv::replica::holding;
-use crate::proto::cluster::ring;
-use crate::proto::cluster::ring::layout::Assignment;
-use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
+use crate::Node;
+use crate::cluster::view::{Lane, NotAnswered, View};
+use crate::error::NodeError;
+use crate::kv::replica::holding;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::WHERE_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::cluster::ring;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
 
 /// Where a key is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

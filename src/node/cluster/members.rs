@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{FLAPS_WINDOW, MEMBERS_TICK, TURNS_KEPT};
-use crate::base::{listen, release, time};
-use crate::net::peer::Peers;
-use crate::net::wire::Lane;
-use crate::node::cluster::peers::{GossipMessage, Way};
-use crate::node::cluster::plan;
-use crate::node::cluster::view::now_ms;
-use crate::node::diagnostics::drill::spare;
-use crate::node::diagnostics::load::LoadReport;
-use crate::node::{Node, worker};
-use crate::proto::cluster::member::message::{Digests, Goodbye, News, Serving};
-use crate::proto::cluster::member::view::{Link, PeerState, Reason, Status};
-use crate::proto::cluster::member::{Effect, Membership, Setup, message};
-use crate::proto::control::members::{Member, MemberState};
-use crate::proto::control::voters::Candidate;
+use crate::cluster::peers::{GossipMessage, Way};
+use crate::cluster::plan;
+use crate::cluster::view::now_ms;
+use crate::diagnostics::drill::spare;
+use crate::diagnostics::load::LoadReport;
+use crate::{Node, worker};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK, TURNS_KEPT};
+use ringfort_base::{listen, release, time};
+use ringfort_net::peer::Peers;
+use ringfort_net::wire::Lane;
+use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
+use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
+use ringfort_proto::cluster::member::{Effect, Membership, Setup, message};
+use ringfort_proto::control::members::{Member, MemberState};
+use ringfort_proto::control::voters::Candidate;
 
 /// What this node sees of the others.
 pub type Sight = BTreeMap<NodeId, PeerState>;
@@ -93,12 +93,8 @@ impl Node {
         // Nobody is met; a task that is over would look as if it had failed.
         let Way { peers: Some(peers), gossip, .. } = way else { return self.closed().await };
         let start = self.0.cluster.marks.read(|marks| marks.starts);
-        let setup = Setup {
-            cluster: self.who().cluster,
-            node: self.who().node,
-            start,
-            seed: crate::node::cluster::view::draw(),
-        };
+        let setup =
+            Setup { cluster: self.who().cluster, node: self.who().node, start, seed: crate::cluster::view::draw() };
         let keeper = Keeper {
             membership: Membership::new(setup, now_ms()),
             news: News::default(),
@@ -148,7 +144,7 @@ impl Node {
     }
 
     /// How often it was suspected of late.
-    pub(in crate::node) fn doubts(&self, node: NodeId) -> usize {
+    pub(crate) fn doubts(&self, node: NodeId) -> usize {
         let since_ms = time::wall_ms().saturating_sub(time::millis(FLAPS_WINDOW));
         let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at_ms >= since_ms;
         self.0.cluster.past().get(&node).into_iter().flatten().filter(is_doubt).count()

@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{GOSSIP_QUEUE, TWIN_ALARM};
-use crate::base::time;
-use crate::control::consensus::Consensus as _;
-use crate::control::group::Group;
-use crate::control::lane::{Call, LaneError, RaftLane};
-use crate::net::peer::round_trips::Pings;
-use crate::net::peer::twins::DuplicateNode;
-use crate::net::peer::{CallError, Inbox, Peers};
-use crate::net::wire;
-use crate::node::Node;
-use crate::node::cluster::view::{NotAnswered, Waiting, Wire};
-use crate::node::cluster::{join, view};
-use crate::proto::control::members::MemberState;
-use crate::proto::message::Vouched;
+use crate::Node;
+use crate::cluster::view::{NotAnswered, Waiting, Wire};
+use crate::cluster::{join, view};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{GOSSIP_QUEUE, TWIN_ALARM};
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_control::lane::{Call, LaneError, RaftLane};
+use ringfort_net::peer::round_trips::Pings;
+use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_net::peer::{CallError, Inbox, Peers};
+use ringfort_net::wire;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::message::Vouched;
 
 /// What came by the lane for gossip.
 pub type GossipMessage = (NodeId, Vec<u8>);
@@ -153,7 +153,7 @@ impl Node {
     }
 
     /// Nodes of which there are two, as seen lately.
-    pub(in crate::node) fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
+    pub(crate) fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
         let twins = self.0.cluster.twins.lock();
         let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
         lately.map(|(node, (_, twin))| (*node, twin.clone())).collect()

@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE, REPLACED_AFTER};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::cluster::view::now_ms;
-use crate::node::error::NodeError;
-use crate::proto::cluster::member::view::MayReturn;
-use crate::proto::cluster::ring::layout::Candidate;
-use crate::proto::cluster::ring::survives::Survives;
-use crate::proto::cluster::ring::what_if;
-use crate::proto::control::members::{Change, LayoutCommit, Member, MemberState};
-use crate::proto::control::part::{Drain, Part};
-use crate::proto::control::{Command, Refused, State};
+use crate::Node;
+use crate::access::Caller;
+use crate::cluster::view::now_ms;
+use crate::error::NodeError;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE, REPLACED_AFTER};
+use ringfort_base::time;
+use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::cluster::ring::layout::Candidate;
+use ringfort_proto::cluster::ring::survives::Survives;
+use ringfort_proto::cluster::ring::what_if;
+use ringfort_proto::control::members::{Change, LayoutCommit, Member, MemberState};
+use ringfort_proto::control::part::{Drain, Part};
+use ringfort_proto::control::{Command, Refused, State};
 
 /// How often an order to go is judged again that another one outran: operators are few.
 const DEPARTURE_TRIES: usize = 5;
@@ -270,7 +270,7 @@ impl Node {
 
     /// One that restarts, or was there a moment ago, would come back only to be emptied. One that is up, or stays away, may be
     /// replaced: others get all that it has before it goes.
-    pub(in crate::node) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
+    pub(crate) fn check_replaceable(&self, old: NodeId, gone_for_good: bool) -> Result<(), NodeError> {
         match self.may_return(old) {
             Some(why) if !gone_for_good && is_expected(why) => Err(NodeError::MayReturn { node: old, why }),
             Some(_) | None => Ok(()),
@@ -336,7 +336,7 @@ impl Node {
     }
 
     /// A node by its number, or by its name as long as it is in.
-    pub(in crate::node) fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
+    pub(crate) fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
         let by_name = || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == which));
@@ -346,7 +346,7 @@ impl Node {
 
     /// Whoever goes takes its vote along, and the others have to be able to go on at once. Nobody talks to a removed one
     /// any more, so that it is as good as down, also while it is still among the voters.
-    pub(in crate::node) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
+    pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.state();
         let live = self.live().into_iter().filter(|node| state.member(*node).is_some()).collect();
         self.0.consensus.may_remove(node, &live).map_err(NodeError::FewVoters)
@@ -377,7 +377,7 @@ pub fn is_expected(why: MayReturn) -> bool {
 }
 
 /// What sends devices away from a node now: the one that knows the time it ends is the one that is asked.
-pub(in crate::node) fn drain_of(member: &Member) -> Option<Drain> {
+pub(crate) fn drain_of(member: &Member) -> Option<Drain> {
     let lasts = |drain: &&Drain| drain.until_ms.is_none_or(|until| until > time::wall_ms());
     member.drain.as_ref().filter(lasts).cloned()
 }

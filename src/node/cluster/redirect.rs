@@ -1,4 +1,4 @@
-//! Where devices should go: the nodes that serve, as this node knows them. [`crate::proto::cluster::redirect`] puts them in
+//! Where devices should go: the nodes that serve, as this node knows them. [`ringfort_proto::cluster::redirect`] puts them in
 //! order.
 
 use std::collections::BTreeSet;
@@ -6,17 +6,17 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::base::limits::LOAD_STEP;
-use crate::base::listen;
-use crate::node::Node;
-use crate::node::cluster::plan;
-use crate::proto::cluster::member::message::Serving;
-use crate::proto::cluster::member::view::{PeerState, Status};
-use crate::proto::cluster::redirect;
-use crate::proto::cluster::redirect::Candidate;
-use crate::proto::control::State;
-use crate::proto::control::members::{Member, MemberState};
+use crate::Node;
+use crate::cluster::plan;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::LOAD_STEP;
+use ringfort_base::listen;
+use ringfort_proto::cluster::member::message::Serving;
+use ringfort_proto::cluster::member::view::{PeerState, Status};
+use ringfort_proto::cluster::redirect;
+use ringfort_proto::cluster::redirect::Candidate;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::{Member, MemberState};
 
 /// A node as a device sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{
+use crate::cluster::repair::compare::Comparing;
+use crate::cluster::repair::nodes::Digested;
+use crate::cluster::repair::survey::Survey;
+use crate::cluster::view::{Lane, View, now_ms};
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{
     ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES, ROOTS_EVERY,
 };
-use crate::base::time;
-use crate::node::cluster::repair::compare::Comparing;
-use crate::node::cluster::repair::nodes::Digested;
-use crate::node::cluster::repair::survey::Survey;
-use crate::node::cluster::view::{Lane, View, now_ms};
-use crate::node::{Node, worker};
-use crate::proto::cluster::exchange::{Ended, Ledger, Root};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_base::time;
+use ringfort_proto::cluster::exchange::{Ended, Ledger, Root};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 
 mod answer;
 mod compare;

@@ -1,16 +1,16 @@
 //! Builds the ring for display: the owners of each partition, the progress of transitions, and this node's pending
-//! transfers. [`crate::node::cluster::plan`] handles plans and orders.
+//! transfers. [`crate::cluster::plan`] handles plans and orders.
 
 use serde::Serialize;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::cluster::locate::phase_of;
-use crate::node::cluster::view::View;
-use crate::proto::cluster::ring::health::{Health, PartitionHealth, standing};
-use crate::proto::cluster::ring::layout::{Assignment, Layout, List};
-use crate::proto::control::members::Member;
+use crate::Node;
+use crate::cluster::locate::phase_of;
+use crate::cluster::view::View;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::time;
+use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, standing};
+use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
+use ringfort_proto::control::members::Member;
 
 /// Within so many of a list a node counts as an owner here: the default of buckets, as in a plan's preview.
 const COUNTED: usize = 3;
@@ -291,7 +291,7 @@ fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
     any.then_some(counts)
 }
 
-pub(in crate::node) fn phases_of(layout: &Layout) -> Phases {
+pub(crate) fn phases_of(layout: &Layout) -> Phases {
     let mut phases = Phases::default();
     for (_, assignment) in layout.assignments() {
         match &assignment.next {

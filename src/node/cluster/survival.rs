@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::node::Node;
-use crate::proto::cluster::ring::layout::List;
-use crate::proto::cluster::ring::survives;
-use crate::proto::cluster::ring::survives::Cause;
-use crate::proto::control::State;
-use crate::proto::control::members::{Member, MemberState};
+use crate::Node;
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::ring::layout::List;
+use ringfort_proto::cluster::ring::survives;
+use ringfort_proto::cluster::ring::survives::Cause;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::{Member, MemberState};
 
 /// The loss of how many machines this cluster survives, and why not more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -116,7 +116,7 @@ impl Node {
 }
 
 /// Whether all owners have what they are to have.
-pub(in crate::node) fn is_synced(state: &State) -> bool {
+pub(crate) fn is_synced(state: &State) -> bool {
     let whole = |list: &List| list.owners.iter().all(|owner| list.is_synced(*owner));
     state.layout.assignments().all(|(_, assignment)| assignment.next.is_none() && whole(&assignment.now))
 }

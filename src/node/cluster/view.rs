@@ -10,24 +10,24 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{
+use crate::Node;
+use crate::error::NodeError;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{
     HEARD_LATELY, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, REPLICAS_MAX, SILENCE_REMEMBERED,
 };
-use crate::base::{rng, time};
-use crate::control::consensus::Consensus as _;
-use crate::net::peer::round_trips::Pings;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::proto::cluster::ring::layout;
-use crate::proto::cluster::ring::layout::Assignment;
-use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::control::members::Member;
-use crate::proto::control::{Bucket, State, restore};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::quorum::Quorum;
-use crate::proto::message::{Ended, Notice, Request, RequestFrame, ResponseFrame};
-use crate::proto::tasks::ledger;
+use ringfort_base::{rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_net::peer::round_trips::Pings;
+use ringfort_proto::cluster::ring::layout;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::control::members::Member;
+use ringfort_proto::control::{Bucket, State, restore};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, ResponseFrame};
+use ringfort_proto::tasks::ledger;
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub struct View {
 
 impl View {
     /// Of this state, behind so many entries.
-    pub(in crate::node) fn new(index: u64, state: Arc<State>) -> Self {
+    pub(crate) fn new(index: u64, state: Arc<State>) -> Self {
         let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
         let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
         let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
@@ -143,7 +143,7 @@ impl View {
 }
 
 /// A rule of the layout for a core.
-pub(in crate::node) fn rule(rule: layout::Quorum<'_>) -> Quorum {
+pub(crate) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum { owners: rule.owners.into_owned(), need: rule.need }
 }
 
@@ -151,10 +151,10 @@ pub(in crate::node) fn rule(rule: layout::Quorum<'_>) -> Quorum {
 pub type EndedBy = (NodeId, Ended);
 
 /// A forward that waits for its end; forgotten when dropped.
-pub(in crate::node) struct Forwarding {
+pub(crate) struct Forwarding {
     node: Node,
-    pub(in crate::node) job: u64,
-    pub(in crate::node) ended: mpsc::Receiver<EndedBy>,
+    pub(crate) job: u64,
+    pub(crate) ended: mpsc::Receiver<EndedBy>,
 }
 
 impl Drop for Forwarding {
@@ -214,12 +214,12 @@ impl Node {
         }
     }
 
-    pub(in crate::node) fn moved(&self) -> watch::Receiver<u64> {
+    pub(crate) fn moved(&self) -> watch::Receiver<u64> {
         self.0.cluster.moved.subscribe()
     }
 
     /// Waits until this node's view has come so far; whether it has in time.
-    pub(in crate::node) async fn reach(&self, index: u64, until_ms: u64) -> bool {
+    pub(crate) async fn reach(&self, index: u64, until_ms: u64) -> bool {
         if self.view().index >= index {
             return true;
         }
@@ -229,7 +229,7 @@ impl Node {
     }
 
     /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
-    pub(in crate::node) fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
+    pub(crate) fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
         let (me, now) = (self.who().node, time::mono());
         let silent = self.0.cluster.silent.lock();
         owners.sort_by_key(|node| (*node != me, silent.get(node).is_some_and(|until| *until > now)));
@@ -237,12 +237,12 @@ impl Node {
     }
 
     /// A word came from this node.
-    pub(in crate::node) fn heard(&self, from: NodeId) {
+    pub(crate) fn heard(&self, from: NodeId) {
         self.0.cluster.silent.lock().remove(&from);
     }
 
     /// Whether nothing came back from it lately.
-    pub(in crate::node) fn is_silent(&self, node: NodeId) -> bool {
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
         self.0.cluster.silent.lock().get(&node).is_some_and(|until| *until > time::mono())
     }
 
@@ -251,18 +251,12 @@ impl Node {
     }
 
     /// A question about a partition, as this view sees it.
-    pub(in crate::node) fn question(
-        &self,
-        view: &View,
-        partition: PartitionId,
-        left_ms: u64,
-        request: Request,
-    ) -> Vec<u8> {
+    pub(crate) fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
         self.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }
 
     /// The same with what was read when the partition's floor was this.
-    pub(in crate::node) fn question_at(
+    pub(crate) fn question_at(
         &self,
         view: &View,
         partition: PartitionId,
@@ -276,7 +270,7 @@ impl Node {
             .encode()
     }
 
-    pub(in crate::node) fn ask(
+    pub(crate) fn ask(
         &self,
         to: NodeId,
         lane: Lane,
@@ -309,36 +303,36 @@ impl Node {
         })
     }
 
-    pub(in crate::node) fn say(&self, to: NodeId, word: &Notice) {
+    pub(crate) fn say(&self, to: NodeId, word: &Notice) {
         if let Some(wire) = self.0.cluster.wire.get() {
             wire.say(to, word.encode());
         }
     }
 
     /// How long the smallest question to another node and its answer take of late.
-    pub(in crate::node) fn round_trip(&self, to: NodeId) -> Option<Duration> {
+    pub(crate) fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.0.cluster.wire.get()?.round_trip(to)
     }
 
     /// The last pings to another node.
-    pub(in crate::node) fn pings(&self, to: NodeId) -> Pings {
+    pub(crate) fn pings(&self, to: NodeId) -> Pings {
         self.0.cluster.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
     }
 
     /// Whether anything comes from another node, on whatever connection: who hears nobody says little of itself, and its
     /// connections still ask for signs of life.
-    pub(in crate::node) fn hears(&self, from: NodeId) -> bool {
+    pub(crate) fn hears(&self, from: NodeId) -> bool {
         let ago = self.0.cluster.wire.get().and_then(|wire| wire.heard_ago(from));
         ago.is_some_and(|ago| ago < HEARD_LATELY)
     }
 
     /// Bytes that wait to be written to all others.
-    pub(in crate::node) fn waiting_for_others(&self) -> usize {
+    pub(crate) fn waiting_for_others(&self) -> usize {
         self.0.cluster.wire.get().map_or(0, |wire| wire.waiting_bytes())
     }
 
     /// A member answered there, as somebody says.
-    pub(in crate::node) fn call_at(&self, node: NodeId, address: String) {
+    pub(crate) fn call_at(&self, node: NodeId, address: String) {
         if let Some(wire) = self.0.cluster.wire.get() {
             wire.find(node, address);
         }
@@ -391,7 +385,7 @@ impl Node {
     }
 
     /// A name for a forward, under which its end is told.
-    pub(in crate::node) fn begin_forward(&self) -> Forwarding {
+    pub(crate) fn begin_forward(&self) -> Forwarding {
         let cluster = &self.0.cluster;
         let job = cluster.next_job.fetch_add(1, Ordering::Relaxed);
         // One for each owner that may be asked: those of two lists.
@@ -403,12 +397,12 @@ impl Node {
 
 /// Something that others cannot foresee; without entropy, that of the clock.
 #[must_use]
-pub(in crate::node) fn draw() -> u64 {
+pub(crate) fn draw() -> u64 {
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| now_ms())
 }
 
 /// The clock of the cores: never jumps while the process lives.
 #[must_use]
-pub(in crate::node) fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     time::steady_ms().0
 }

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use futures_util::future;
 use parking_lot::Mutex;
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{ACTIVITY_FRESH, ACTIVITY_PATIENCE};
-use crate::base::time;
-use crate::node::diagnostics::series::{Range, Sample, kept};
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::event::Kind;
-use crate::proto::kv::bucket::BucketSize;
-use crate::proto::kv::rows::Partitions;
+use crate::diagnostics::series::{Range, Sample, kept};
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{ACTIVITY_FRESH, ACTIVITY_PATIENCE};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::Kind;
+use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::rows::Partitions;
 
 /// What is told by marks on a chart: it may be why a line bends.
 const MARKED: [Kind; 6] =
@@ -118,7 +118,7 @@ impl Node {
     }
 
     /// For another node, or for this one.
-    pub(in crate::node) fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
+    pub(crate) fn activity_to_tell(&self, span_s: u64, partitions: Partitions) -> DiagnosisResponse {
         let range = Range::ALL.into_iter().find(|range| range.span().as_secs() >= span_s).unwrap_or(Range::Month);
         let history = self.history(range);
         let (sizes, counted) = self.sizes_here(partitions);

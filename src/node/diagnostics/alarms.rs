@@ -9,30 +9,30 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::Node;
+use crate::cluster::durability::LossView;
+use crate::cluster::survival::is_synced;
+use crate::cluster::view::now_ms;
+use crate::diagnostics::health::Health;
+use crate::diagnostics::logs::LogCounts;
+use crate::diagnostics::series::{Forecast, Range};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     ALARMS_TOLD_MAX, CLOCK_BELIEVED_AFTER, CLOCK_SKEW_DOUBT, CLOCK_SKEW_MAX, FORECAST_ALARM, LATE_PERCENT,
     MEMBERS_TICK, OVERLAY_BYTES_MAX, SYNC_HANGS, TRANSFER_STUCK,
 };
-use crate::base::time;
-use crate::base::time::millis;
-use crate::node::Node;
-use crate::node::cluster::durability::LossView;
-use crate::node::cluster::survival::is_synced;
-use crate::node::cluster::view::now_ms;
-use crate::node::diagnostics::health::Health;
-use crate::node::diagnostics::logs::LogCounts;
-use crate::node::diagnostics::series::{Forecast, Range};
-use crate::proto::cluster::member::view::{PeerState, Status};
-use crate::proto::control::State;
-use crate::proto::control::members::{Member, MemberState};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::judge::{Faults, HeldBack, Lateness, RefusedThreads, Stall, Syncs};
-use crate::proto::diagnostics::alarm::{Alarm, Board, Finding, Key, Moment, Subject, fold, judge};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::event::lasting;
-use crate::proto::diagnostics::old_quotes;
+use ringfort_base::time;
+use ringfort_base::time::millis;
+use ringfort_proto::cluster::member::view::{PeerState, Status};
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::{Member, MemberState};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::judge::{Faults, HeldBack, Lateness, RefusedThreads, Stall, Syncs};
+use ringfort_proto::diagnostics::alarm::{Alarm, Board, Finding, Key, Moment, Subject, fold, judge};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::lasting;
+use ringfort_proto::diagnostics::old_quotes;
 
 mod access;
 mod alike;
@@ -69,12 +69,12 @@ pub struct Alarms {
 
 impl Alarms {
     /// Percent of the last seconds for which this node's timers ran late.
-    pub(in crate::node) fn late_percent(&self) -> u64 {
+    pub(crate) fn late_percent(&self) -> u64 {
         self.lateness.lock().late().0
     }
 
     /// By how much this node's clock is behind those of most others; 0 where it is right, or nobody knows.
-    pub(in crate::node) fn behind_ms(&self) -> u64 {
+    pub(crate) fn behind_ms(&self) -> u64 {
         self.behind_ms.load(Ordering::Relaxed)
     }
 }
@@ -116,7 +116,7 @@ impl Node {
     }
 
     /// What this node sees itself.
-    pub(in crate::node) fn alarms_seen(&self) -> Vec<Alarm> {
+    pub(crate) fn alarms_seen(&self) -> Vec<Alarm> {
         let found = self.findings();
         let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
         let mut board = self.0.cluster.alarms.board.lock();
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Nodes that are there and whose link to this one is broken, as long as that is an alarm.
-    pub(in crate::node) fn not_reached(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn not_reached(&self) -> BTreeSet<NodeId> {
         let alarms = self.0.cluster.alarms.board.lock().alarms();
         alarms.iter().filter(|alarm| alarm.code == Code::LinkBroken).filter_map(|alarm| alarm.node).collect()
     }
@@ -156,14 +156,14 @@ impl Node {
     }
 
     /// For another node.
-    pub(in crate::node) fn alarms_to_tell(&self) -> DiagnosisResponse {
+    pub(crate) fn alarms_to_tell(&self) -> DiagnosisResponse {
         let alarms = self.alarms_seen();
         let written = alarms.iter().take(ALARMS_TOLD_MAX).filter_map(|alarm| serde_json::to_vec(alarm).ok());
         DiagnosisResponse::Alarms(written.map(|written| Blob(written.into())).collect())
     }
 
     /// Looks how long syncs took since the last look.
-    pub(in crate::node) fn note_syncs(&self) {
+    pub(crate) fn note_syncs(&self) {
         let took = &self.0.store.journal().stats().took;
         self.0
             .cluster
@@ -174,7 +174,7 @@ impl Node {
     }
 
     /// A look at the members came so much later than it was due.
-    pub(in crate::node) fn note_lateness(&self, late: Duration) {
+    pub(crate) fn note_lateness(&self, late: Duration) {
         self.0.cluster.alarms.lateness.lock().look(millis(MEMBERS_TICK), millis(late));
     }
 
@@ -374,7 +374,7 @@ impl Node {
     }
 
     /// What is wrong with others, or with all together.
-    pub(in crate::node) fn findings_of_the_cluster(&self) -> Vec<Finding> {
+    pub(crate) fn findings_of_the_cluster(&self) -> Vec<Finding> {
         let state = self.state();
         let mut found = self.of_quorums(&state);
         found.extend(self.of_members(&state));

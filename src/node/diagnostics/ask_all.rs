@@ -2,14 +2,14 @@
 
 use futures_util::future;
 
-use crate::base::id::NodeId;
-use crate::base::limits::DIAGNOSIS_BUDGET;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::cluster::view::{Lane, NotAnswered};
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use crate::Node;
+use crate::cluster::view::{Lane, NotAnswered};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::DIAGNOSIS_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 
 /// What one node said, or why it said nothing.
 pub struct NodeReply {
@@ -20,7 +20,7 @@ pub struct NodeReply {
 
 impl Node {
     /// Asks all nodes of the cluster, this one too; in order of their numbers, within [`DIAGNOSIS_BUDGET`].
-    pub(in crate::node) async fn ask_all(&self, request: &DiagnosisRequest) -> Vec<NodeReply> {
+    pub(crate) async fn ask_all(&self, request: &DiagnosisRequest) -> Vec<NodeReply> {
         let state = self.state();
         let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         let asked = members
@@ -32,7 +32,7 @@ impl Node {
     ///
     /// # Errors
     /// Why there is no answer, for people.
-    pub(in crate::node) async fn ask_one(
+    pub(crate) async fn ask_one(
         &self,
         node: NodeId,
         request: &DiagnosisRequest,
@@ -54,7 +54,7 @@ impl Node {
     }
 
     /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
-    pub(in crate::node) async fn find(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
+    pub(crate) async fn find(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
         match request {
             DiagnosisRequest::Crashes => self.find_crashes().await,
             DiagnosisRequest::Crash { id } => self.find_crash(&id).await,

@@ -17,26 +17,26 @@ pub mod last_minutes;
 
 use tokio::sync::watch;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::drill::spare;
+use crate::diagnostics::logs;
+use crate::diagnostics::timeline::TIMELINE_DIR;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     BOOK_SEGMENT_BYTES, BOX_AGAIN, BOX_BYTES_MAX, BOX_EVERY, BOX_INDEX_BYTES_MAX, BOX_LINES_MAX, BOX_LOG_BYTES_MAX,
     BOX_OTHER_BYTES_MAX, BOX_PAGE_BYTES_MAX, BOX_TAIL_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX,
     WATCHERS,
 };
-use crate::base::time;
-use crate::node::diagnostics::drill::spare;
-use crate::node::diagnostics::logs;
-use crate::node::diagnostics::timeline::TIMELINE_DIR;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::control::State;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::logline;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::store::logbook::read::{Everything, ReadFrom, Reader, Want};
-use crate::store::logbook::{Bounds, Writer};
+use ringfort_base::time;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::logline;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_store::logbook::read::{Everything, ReadFrom, Reader, Want};
+use ringfort_store::logbook::{Bounds, Writer};
 
 /// Where books are, under the data directory.
 pub const DIR: &str = "blackbox";
@@ -164,16 +164,16 @@ impl Node {
     }
 
     /// There is something new in a book beside the log.
-    pub(in crate::node) fn fill_box(&self) {
+    pub(crate) fn fill_box(&self) {
         self.0.boxes.filled.send_modify(|times| *times += 1);
     }
 
-    pub(in crate::node) fn blackbox_dir(&self) -> PathBuf {
+    pub(crate) fn blackbox_dir(&self) -> PathBuf {
         self.0.data_dir.join(DIR)
     }
 
     /// Where a book of another node is kept here.
-    pub(in crate::node) fn box_of(&self, node: NodeId, book: &str) -> PathBuf {
+    pub(crate) fn box_of(&self, node: NodeId, book: &str) -> PathBuf {
         self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(book)
     }
 
@@ -321,11 +321,11 @@ fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::{make_room, next_of, open, position_behind, tail};
-    use crate::base::id::NodeId;
-    use crate::base::limits::{BOX_BYTES_MAX, BOX_INDEX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
-    use crate::node::diagnostics::logs;
-    use crate::proto::diagnostics::logline::stamp::Stamp;
-    use crate::proto::diagnostics::logline::{Level, Record};
+    use crate::diagnostics::logs;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::{BOX_BYTES_MAX, BOX_INDEX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_proto::diagnostics::logline::{Level, Record};
 
     #[test]
     fn the_next_two_keep_the_books_and_those_of_other_zones_before_all() {

@@ -16,26 +16,26 @@ use serde_json::{Value, json};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
-use crate::base::limits::{
+use crate::access::Caller;
+use crate::diagnostics::bundle::documents::Documents;
+use crate::diagnostics::bundle::fields::Fields;
+use crate::diagnostics::bundle::findings::Findings;
+use crate::diagnostics::bundle::manifest::{ALL, DISK, HERE, Origin};
+use crate::diagnostics::bundle::names::Names;
+use crate::diagnostics::bundle::secrets::Secrets;
+use crate::diagnostics::crashes::view::CrashQuery;
+use crate::diagnostics::logs::merged::{LineView, LogQuery};
+use crate::diagnostics::series::{Range, Sample};
+use crate::diagnostics::timeline::Filter;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::limits::{
     BUNDLE_BYTES_MAX, BUNDLE_CRASHES, BUNDLE_LOG_BYTES, BUNDLE_LOG_LINES, BUNDLE_PART_BUDGET, BUNDLE_SPAN,
     BUNDLES_KEPT, SMALL_BUNDLE_BYTES_MAX,
 };
-use crate::base::{release, time};
-use crate::node::access::Caller;
-use crate::node::diagnostics::bundle::documents::Documents;
-use crate::node::diagnostics::bundle::fields::Fields;
-use crate::node::diagnostics::bundle::findings::Findings;
-use crate::node::diagnostics::bundle::manifest::{ALL, DISK, HERE, Origin};
-use crate::node::diagnostics::bundle::names::Names;
-use crate::node::diagnostics::bundle::secrets::Secrets;
-use crate::node::diagnostics::crashes::view::CrashQuery;
-use crate::node::diagnostics::logs::merged::{LineView, LogQuery};
-use crate::node::diagnostics::series::{Range, Sample};
-use crate::node::diagnostics::timeline::Filter;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::access::scope::Need;
-use crate::proto::control::State;
+use ringfort_base::{release, time};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::State;
 
 pub mod age;
 mod documents;

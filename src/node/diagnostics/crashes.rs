@@ -7,25 +7,25 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::base::codec::Blob;
-use crate::base::flight::PanicRecord;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::crashes::courier::PeerList;
+use crate::diagnostics::inside::procfs;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::flight::PanicRecord;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     CRASH_BYTES_MAX, CRASH_COPIES, CRASH_DELIVERY_EVERY, CRASH_SEARCH_BUDGET, PANIC_KINDS, PANICS_A_MINUTE,
     PEER_LIST_EVERY,
 };
-use crate::base::{flight, time};
-use crate::node::diagnostics::crashes::courier::PeerList;
-use crate::node::diagnostics::inside::procfs;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::crash::filter::{Filter, Search};
-use crate::proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::event::Event;
-use crate::proto::diagnostics::{crash, event};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
-use crate::store::crashes::{Crashes, Listing};
+use ringfort_base::{flight, time};
+use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
+use ringfort_proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::Event;
+use ringfort_proto::diagnostics::{crash, event};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_store::crashes::{Crashes, Listing};
 
 pub mod classify;
 pub mod courier;
@@ -235,7 +235,7 @@ impl Node {
     }
 
     /// Answers a courier, who may ask for one thing only.
-    pub(in crate::node) async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
                 if let DiagnosisRequest::KeepCrash(report) = *request {
@@ -297,7 +297,7 @@ impl Node {
         DiagnosisResponse::Crash(read.await.ok().flatten().map(|report| Blob(report.encode().into())))
     }
 
-    pub(in crate::node) async fn crashes_here(&self) -> Result<Listing, NodeError> {
+    pub(crate) async fn crashes_here(&self) -> Result<Listing, NodeError> {
         let crashes = self.crash_files();
         worker::block("listing crash reports", move || {
             crashes.list().map_err(|source| NodeError::Io { doing: "listing crash reports", source })
@@ -311,8 +311,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{Repeats, WINDOW};
-    use crate::base::limits::{PANIC_KINDS, PANICS_A_MINUTE};
-    use crate::base::time;
+    use ringfort_base::limits::{PANIC_KINDS, PANICS_A_MINUTE};
+    use ringfort_base::time;
 
     #[test]
     fn the_same_again_is_counted_and_told_with_the_next_report() {

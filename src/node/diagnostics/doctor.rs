@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 
 use serde::Serialize;
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::control::State;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::control::State;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
 
 pub mod offline;
 
@@ -39,15 +39,15 @@ pub struct Check {
 }
 
 impl Check {
-    pub(in crate::node) fn ok(name: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn ok(name: &'static str, detail: impl Into<String>) -> Self {
         Self { name, verdict: Verdict::Ok, detail: detail.into() }
     }
 
-    pub(in crate::node) fn warn(name: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn warn(name: &'static str, detail: impl Into<String>) -> Self {
         Self { name, verdict: Verdict::Warn, detail: detail.into() }
     }
 
-    pub(in crate::node) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
         Self { name, verdict: Verdict::Fail, detail: detail.into() }
     }
 }

@@ -7,12 +7,12 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{CUT_FILE_BYTES_MAX, CUT_FILE_EVERY};
-use crate::base::time;
-use crate::net::peer::Peers;
-use crate::net::wire::Lane;
-use crate::node::worker;
+use crate::worker;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CUT_FILE_BYTES_MAX, CUT_FILE_EVERY};
+use ringfort_base::time;
+use ringfort_net::peer::Peers;
+use ringfort_net::wire::Lane;
 
 mod fail;
 pub mod kept;
@@ -136,7 +136,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{clock_of, listed, loss_of, number_of, read, said_to};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn only_lanes_that_are_named_are_cut() {

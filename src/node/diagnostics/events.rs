@@ -8,22 +8,22 @@ use std::sync::atomic::Ordering;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{EVENTS_TICK, TIMELINE_LOOK_BACK};
-use crate::base::{flight, time};
-use crate::control::message;
-use crate::node::Node;
-use crate::node::cluster::{plan, ring};
-use crate::proto::access::audit::Chain;
-use crate::proto::cluster::member::view::{Reason, Status};
-use crate::proto::control::State;
-use crate::proto::control::members::Member;
-use crate::proto::diagnostics::alarm::Alarm;
-use crate::proto::diagnostics::event::presence::{Change, Presence};
-use crate::proto::diagnostics::event::{
+use crate::Node;
+use crate::cluster::{plan, ring};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{EVENTS_TICK, TIMELINE_LOOK_BACK};
+use ringfort_base::{flight, time};
+use ringfort_control::message;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::cluster::member::view::{Reason, Status};
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::Member;
+use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::event::presence::{Change, Presence};
+use ringfort_proto::diagnostics::event::{
     AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, Repairs,
 };
-use crate::proto::diagnostics::{event, timeline};
+use ringfort_proto::diagnostics::{event, timeline};
 
 /// Names an event: `NODE.START.NUMBER`. Another node, and each life of a node, counts its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,14 +141,14 @@ impl Node {
     }
 
     /// That this node read its configuration anew.
-    pub(in crate::node) fn record_reload(&self, by: &str, changed: &str) {
+    pub(crate) fn record_reload(&self, by: &str, changed: &str) {
         let (node, name) = (self.who().node, &self.who().name);
         let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
         let event = Event::of_node(Kind::ConfigReloaded, node, text);
         self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);
     }
 
-    pub(in crate::node) fn record_events(&self, events: Vec<Event>) {
+    pub(crate) fn record_events(&self, events: Vec<Event>) {
         if events.is_empty() {
             return;
         }
@@ -248,7 +248,7 @@ fn view(id: EventId, told: NumberedEvent) -> EventView {
 #[cfg(test)]
 mod tests {
     use super::EventId;
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn an_id_is_read_as_it_is_written_and_nothing_else_is_one() {

@@ -2,34 +2,36 @@
 
 use std::path::Path;
 
-use crate::allocator;
-use crate::base::exit;
-use crate::base::exit::Exit;
-use crate::base::limits::{DISK_CHECK_EVERY, INDEX_STALL_ALARM, INDEX_STALL_EXIT, RESTING_LOOKS, RESTING_REQUESTS_MAX};
-use crate::node::diagnostics::crashes::last_words;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::store::index::salvage;
-use crate::store::roots::Taken;
-use crate::store::space;
-use crate::store::space::Space;
+use crate::diagnostics::crashes::last_words;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::allocator;
+use ringfort_base::exit;
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::{
+    DISK_CHECK_EVERY, INDEX_STALL_ALARM, INDEX_STALL_EXIT, RESTING_LOOKS, RESTING_REQUESTS_MAX,
+};
+use ringfort_store::index::salvage;
+use ringfort_store::roots::Taken;
+use ringfort_store::space;
+use ringfort_store::space::Space;
 
 mod files;
 
 /// What was found at the last look.
 #[derive(Debug, Clone, Default)]
 pub struct Health {
-    pub(in crate::node) space: Option<Space>,
+    pub(crate) space: Option<Space>,
     /// A directory of this node that is not there any more, as a sentence begins.
-    pub(in crate::node) gone: Option<String>,
+    pub(crate) gone: Option<String>,
     /// A single file that the next start needs and will not find.
     taken: Option<Taken>,
     /// Less is free than is kept in reserve, bytes or files.
-    pub(in crate::node) disk_full: bool,
+    pub(crate) disk_full: bool,
     /// The index hangs on one step.
-    pub(in crate::node) index_slow: bool,
+    pub(crate) index_slow: bool,
     /// The index failed, and there was no room when it did.
-    pub(in crate::node) index_lacked_room: bool,
+    pub(crate) index_lacked_room: bool,
 }
 
 impl Health {
@@ -62,7 +64,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::DiskFull`], [`NodeError::NoFiles`], [`NodeError::FilesGone`].
-    pub(in crate::node) fn check_space(&self) -> Result<(), NodeError> {
+    pub(crate) fn check_space(&self) -> Result<(), NodeError> {
         let health = self.health();
         if health.keeps_nothing() {
             return Err(NodeError::FilesGone);
@@ -77,7 +79,7 @@ impl Node {
         Ok(())
     }
 
-    pub(in crate::node) fn health(&self) -> Health {
+    pub(crate) fn health(&self) -> Health {
         self.0.health.read().clone()
     }
 

@@ -14,15 +14,15 @@ pub mod procfs;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{INSIDE_BYTES_MAX, INSIDE_FILES_MAX, INSIDE_FRESH};
-use crate::base::tasks::TaskStats;
-use crate::base::{open_files, release, tasks, time};
-use crate::node::diagnostics::inside::peers::PeerView;
-use crate::node::diagnostics::top_clients::ClientView;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use crate::diagnostics::inside::peers::PeerView;
+use crate::diagnostics::top_clients::ClientView;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{INSIDE_BYTES_MAX, INSIDE_FILES_MAX, INSIDE_FRESH};
+use ringfort_base::tasks::TaskStats;
+use ringfort_base::{open_files, release, tasks, time};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 
 /// How a node is inside.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -3,12 +3,12 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::base::busy::Busy;
-use crate::base::limits::SAMPLE_EVERY;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::diagnostics::series::Range;
-use crate::proto::cluster::member::message::{Digests, DiskNews, HandoffNews};
+use crate::Node;
+use crate::diagnostics::series::Range;
+use ringfort_base::busy::Busy;
+use ringfort_base::limits::SAMPLE_EVERY;
+use ringfort_base::time;
+use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews};
 
 /// The last ones, and what the next ones are counted from.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Node {
         self.0.cluster.figures.lock().now
     }
 
-    pub(in crate::node) fn note_figures(&self) {
+    pub(crate) fn note_figures(&self) {
         let requests_per_s = self.requests_per_s();
         let space = self.space();
         let disk = DiskNews {

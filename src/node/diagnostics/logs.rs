@@ -1,6 +1,6 @@
 //! Writes `tracing` events to standard error and to the logbook `blackbox/log`. A bounded queue feeds the writer
 //! thread, so logging never waits for the disk. Dropped lines are counted and reported.
-//! [`crate::proto::diagnostics::flood`] limits each call site. Operators can change the level of a target for a time.
+//! [`ringfort_proto::diagnostics::flood`] limits each call site. Operators can change the level of a target for a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::IsTerminal;
@@ -16,20 +16,21 @@ use tracing::Metadata;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-use crate::base::flight::supervisor_log;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::logs::stderr::StderrWriter;
+use ringfort_base::flight::supervisor_log;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     BOOK_SEGMENT_BYTES, LOG_BYTES_MAX, LOG_LEVEL_FOR_MAX, LOG_LEVELS_MAX, LOG_QUEUE_BYTES_MAX, LOG_QUEUE_LINES_MAX,
     LOG_SYNC_EVERY, LOG_TARGET_BYTES_MAX, LOG_TICK,
 };
-use crate::base::{flight, time};
-use crate::node::diagnostics::logs::stderr::StderrWriter;
-use crate::proto::diagnostics::flood::{Flood, Verdict};
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Level, Record, text};
-use crate::proto::diagnostics::{dates, logline};
-use crate::store::logbook::read::Reader;
-use crate::store::logbook::{Bounds, Mark, Writer};
+use ringfort_base::module_name;
+use ringfort_base::{flight, time};
+use ringfort_proto::diagnostics::flood::{Flood, Verdict};
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::logline::{Level, Record, text};
+use ringfort_proto::diagnostics::{dates, logline};
+use ringfort_store::logbook::read::Reader;
+use ringfort_store::logbook::{Bounds, Mark, Writer};
 
 pub mod layer;
 pub mod merged;
@@ -442,8 +443,8 @@ fn is_journal(file: &impl AsFd) -> bool {
 
 fn parse(quiet: &str, base: &str, raised: &[Raised]) -> EnvFilter {
     let raised: String = raised.iter().map(|raised| format!(",{}={}", raised.target, raised.level)).collect();
-    let filter = EnvFilter::try_new(format!("{quiet},{base}{raised}"));
-    filter.unwrap_or_else(|_invalid| EnvFilter::new(format!("{quiet},info{raised}")))
+    let with = |base: &str| module_name::filter_for_code(&format!("{quiet},{base}{raised}"));
+    EnvFilter::try_new(with(base)).unwrap_or_else(|_invalid| EnvFilter::new(with("info")))
 }
 
 fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {

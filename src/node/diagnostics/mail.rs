@@ -13,17 +13,17 @@ use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Attachment, Body, Mailbox, MultiPart, SinglePart};
 use parking_lot::Mutex;
 
-use crate::base::limits::{MAIL_HANDOVER, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX};
-use crate::base::{rng, time};
-use crate::node::access::Caller;
-use crate::node::diagnostics::bundle::Bundle;
-use crate::node::diagnostics::mail::ledger::Ledger;
-use crate::node::diagnostics::mail::relay::{COMMAND_PATIENCE, Relay};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::alarm::{Alarm, Key};
-use crate::proto::diagnostics::crash::Short;
-use crate::store::data_dir;
+use crate::access::Caller;
+use crate::diagnostics::bundle::Bundle;
+use crate::diagnostics::mail::ledger::Ledger;
+use crate::diagnostics::mail::relay::{COMMAND_PATIENCE, Relay};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::limits::{MAIL_HANDOVER, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX};
+use ringfort_base::{rng, time};
+use ringfort_proto::diagnostics::alarm::{Alarm, Key};
+use ringfort_proto::diagnostics::crash::Short;
+use ringfort_store::data_dir;
 
 mod ledger;
 mod queue;

@@ -1,4 +1,4 @@
-//! The rescue process replaces a worker that fails at every start ([`crate::node::diagnostics::supervisor`]). It tells
+//! The rescue process replaces a worker that fails at every start ([`crate::diagnostics::supervisor`]). It tells
 //! operators what happened and what to do. It opens no store, peer connection or control group. It reads the data
 //! directory and writes only its own log lines there.
 
@@ -8,20 +8,20 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::base::exit::Exit;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{RESCUE_DISK_PATIENCE, RESCUE_LOOKS_MAX, RESCUE_ROOM_EVERY};
-use crate::node::diagnostics::bundle::Bundle;
-use crate::node::diagnostics::crashes::view::{CrashQuery, CrashesView};
-use crate::node::diagnostics::logs::Logs;
-use crate::node::diagnostics::logs::merged::{LogPage, LogQuery};
-use crate::node::error::NodeError;
-use crate::node::worker;
-use crate::proto::diagnostics::crash::{CrashId, Report};
-use crate::proto::diagnostics::rescue::RescueHandover;
-use crate::store::crashes::Crashes;
-use crate::store::data_dir::DataDirError;
-use crate::store::{data_dir, identity};
+use crate::diagnostics::bundle::Bundle;
+use crate::diagnostics::crashes::view::{CrashQuery, CrashesView};
+use crate::diagnostics::logs::Logs;
+use crate::diagnostics::logs::merged::{LogPage, LogQuery};
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_base::exit::Exit;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{RESCUE_DISK_PATIENCE, RESCUE_LOOKS_MAX, RESCUE_ROOM_EVERY};
+use ringfort_proto::diagnostics::crash::{CrashId, Report};
+use ringfort_proto::diagnostics::rescue::RescueHandover;
+use ringfort_store::crashes::Crashes;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::{data_dir, identity};
 
 mod bundle;
 pub mod examine;

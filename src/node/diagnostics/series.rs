@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::base::limits::{
+use crate::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, bucket_floor_us};
+use crate::{Node, worker};
+use ringfort_base::limits::{
     FORECAST_HISTORY_MIN, FORECAST_WINDOW, HISTORY_SAVED_EVERY, SAMPLE_COARSE_EVERY, SAMPLE_EVERY, SAMPLES_COARSE,
     SAMPLES_FINE, SAMPLES_HOURLY, SAMPLES_LAST_MINUTE, TASK_SAMPLE_EVERY,
 };
-use crate::base::{tasks, time};
-use crate::node::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, bucket_floor_us};
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::dates;
+use ringfort_base::{tasks, time};
+use ringfort_proto::diagnostics::dates;
 
 /// A forecast that lies further ahead is none.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -56,7 +56,7 @@ pub struct Sample {
     pub mono_ms: u64,
     /// How long it was; 0 for the first one.
     pub span_ms: u64,
-    /// By operation, in the order of [`crate::node::diagnostics::telemetry::OPERATIONS`].
+    /// By operation, in the order of [`crate::diagnostics::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
     pub records: u64,
     pub syncs: u64,
@@ -148,7 +148,7 @@ impl OperationSample {
 }
 
 /// The latency within which so many of 100 lie, read between the ends of its bucket.
-pub(in crate::node) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
+pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
     let all: u64 = latency.iter().sum();
     let rank = (all * percent).div_ceil(100);
     let mut below = 0;
@@ -400,7 +400,7 @@ impl Node {
     }
 
     /// Looks at the counters for ever.
-    pub(in crate::node) fn keep_history(&self) {
+    pub(crate) fn keep_history(&self) {
         let node = self.clone();
         worker::keep("history", move || node.clone().count());
     }

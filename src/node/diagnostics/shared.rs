@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::node::Node;
-use crate::proto::cluster::member::view::Link;
-use crate::proto::diagnostics::alarm::Finding;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::shared;
-use crate::proto::diagnostics::shared::{Held, Id, Kind, PIECES};
+use crate::Node;
+use ringfort_proto::cluster::member::view::Link;
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::shared;
+use ringfort_proto::diagnostics::shared::{Held, Id, Kind, PIECES};
 
 /// All of it, as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

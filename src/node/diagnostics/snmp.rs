@@ -12,9 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
 
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::code::Severity;
-use crate::proto::diagnostics::alarm::{Alarm, Key};
+use crate::Node;
+use ringfort_proto::diagnostics::alarm::code::Severity;
+use ringfort_proto::diagnostics::alarm::{Alarm, Key};
 
 /// In the part that net-snmp keeps free for everybody (`netSnmpPlaypen`), with the port of the product.
 const ROOT: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];

@@ -4,15 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use crate::base::{listen, release, time};
-use crate::control::message;
-use crate::node::cluster::handoff::Progress;
-use crate::node::cluster::repair::Counts;
-use crate::node::cluster::survival::Survives;
-use crate::node::diagnostics::telemetry::Gauge;
-use crate::node::{Node, worker};
-use crate::proto::cluster::ring::layout::Assignment;
-use crate::proto::diagnostics::alarm::Alarm;
+use crate::cluster::handoff::Progress;
+use crate::cluster::repair::Counts;
+use crate::cluster::survival::Survives;
+use crate::diagnostics::telemetry::Gauge;
+use crate::{Node, worker};
+use ringfort_base::{listen, release, time};
+use ringfort_control::message;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::diagnostics::alarm::Alarm;
 
 /// The commit it was built from.
 pub const COMMIT: &str = env!("RINGFORT_COMMIT");

@@ -15,15 +15,15 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
-use crate::base::exit::Exit;
-use crate::base::id::NodeId;
-use crate::base::limits::{COURIER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
-use crate::base::{flight, program, time};
-use crate::node::diagnostics::crashes::{classify, courier, refused_start};
-use crate::node::diagnostics::logs::Logs;
-use crate::proto::diagnostics::crash::Report;
-use crate::proto::diagnostics::rescue as rescue_rules;
-use crate::proto::diagnostics::rescue::{Lives, Next};
+use crate::diagnostics::crashes::{classify, courier, refused_start};
+use crate::diagnostics::logs::Logs;
+use ringfort_base::exit::Exit;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{COURIER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
+use ringfort_base::{flight, program, time};
+use ringfort_proto::diagnostics::crash::Report;
+use ringfort_proto::diagnostics::rescue as rescue_rules;
+use ringfort_proto::diagnostics::rescue::{Lives, Next};
 
 mod marker;
 mod rescue;

@@ -1,11 +1,11 @@
 //! The vendor's support, as far as the site allows to reach it: to whose key bundles are encrypted, and where they may be sent.
 
-use crate::base::redact;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::update::download::Vendor;
-use crate::node::worker;
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::update::download::Vendor;
+use crate::worker;
+use ringfort_base::redact;
 
 /// What the configuration says of it.
 #[derive(Debug, Clone, Default)]

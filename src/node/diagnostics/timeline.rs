@@ -10,26 +10,26 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::events::EventId;
+use crate::diagnostics::logs;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     END_FOUND_WITHIN, TIMELINE_BOOK_BYTES, TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, TIMELINE_SEGMENT_BYTES,
     TIMELINE_WAITING_MAX, WATCH_TICK,
 };
-use crate::base::time;
-use crate::node::diagnostics::events::EventId;
-use crate::node::diagnostics::logs;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::crash::UNNOTED;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
-use crate::proto::diagnostics::logline::Record;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::timeline::{Entry, Linked};
-use crate::proto::diagnostics::{dates, timeline};
-use crate::store::logbook::read::{Everything, ReadFrom, Want};
-use crate::store::logbook::{Bounds, Writer};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::UNNOTED;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
+use ringfort_proto::diagnostics::logline::Record;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::timeline::{Entry, Linked};
+use ringfort_proto::diagnostics::{dates, timeline};
+use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
+use ringfort_store::logbook::{Bounds, Writer};
 
 /// Under `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
@@ -216,7 +216,7 @@ impl Node {
     }
 
     /// How this node's life before ended, in words, where it did not in order.
-    pub(in crate::node) async fn last_unclean_exit(&self) -> Option<String> {
+    pub(crate) async fn last_unclean_exit(&self) -> Option<String> {
         let dir = self.book_of_changes();
         let looked = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
@@ -257,12 +257,7 @@ impl Node {
     }
 
     /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
-    pub(in crate::node) async fn answer_timeline(
-        &self,
-        of: Option<NodeId>,
-        since_ms: u64,
-        until_ms: u64,
-    ) -> DiagnosisResponse {
+    pub(crate) async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.book_of_changes(), |node| self.box_of(node, TIMELINE_DIR));
         let is_open = until_ms >= Filter::default().until_ms;
         let until =
@@ -288,7 +283,7 @@ impl Node {
     }
 
     /// What this node saw change since then, oldest first.
-    pub(in crate::node) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
+    pub(crate) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
         let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
         let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
         let mut entries = read_told(self.who().node, &told);

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{ASKERS_MIN, ASKERS_SAMPLED, ASKERS_SHOWN, ASKERS_TOLD_PERCENT, ASKERS_WINDOW};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
+use crate::Node;
+use crate::access::Caller;
+use ringfort_base::limits::{ASKERS_MIN, ASKERS_SAMPLED, ASKERS_SHOWN, ASKERS_TOLD_PERCENT, ASKERS_WINDOW};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
 
 /// What was counted.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// Who asked most in the last minute, where that is something to speak of.
-    pub(in crate::node) fn askers(&self) -> Vec<ClientView> {
+    pub(crate) fn askers(&self) -> Vec<ClientView> {
         let mut askers = self.0.askers.askers.lock();
         let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
         if all.saturating_mul(ASKERS_SAMPLED) < ASKERS_MIN {
@@ -59,7 +59,7 @@ impl Node {
     }
 
     /// Behind the words about a node that has too much to do.
-    pub(in crate::node) fn who_asks_most(&self) -> String {
+    pub(crate) fn who_asks_most(&self) -> String {
         self.askers().first().filter(|most| most.percent >= ASKERS_TOLD_PERCENT).map_or_else(String::new, in_words)
     }
 }

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::base::limits::{
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::limits::{
     BODY_BYTES_IN_FLIGHT_MAX, EVENT_STREAMS_MAX, LISTS_MAX, LIVE_STREAMS_MAX, LOG_SEARCHES_MAX, LONG_JOBS_MAX,
     OPERATION_BUDGET, OWNER_STREAMS_MAX, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, ROWS_ANSWERED_MAX,
     ROWS_BUDGET, SMALL_BODY_BYTES_IN_FLIGHT_MAX, SMALL_BYTES,
 };
-use crate::base::pulse;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::Via;
+use ringfort_base::pulse;
+use ringfort_proto::access::audit::Via;
 
 /// A place, room or turn.
 pub type Permit = OwnedSemaphorePermit;
@@ -87,7 +87,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
-    pub(in crate::node) fn enter_log_search(&self) -> Result<Permit, NodeError> {
+    pub(crate) fn enter_log_search(&self) -> Result<Permit, NodeError> {
         take(&self.0.places.log_searches, 1)
     }
 
@@ -104,7 +104,7 @@ impl Node {
         if caller.via == Via::Local { &self.0.places.owner_streams } else { others }
     }
 
-    pub(in crate::node) fn inside_now(&self) -> usize {
+    pub(crate) fn inside_now(&self) -> usize {
         REQUESTS_MAX.saturating_sub(self.0.places.requests.available_permits())
     }
 
@@ -143,7 +143,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::Busy`] where it does not come in time.
-    pub(in crate::node) async fn list_turn(&self) -> Result<Permit, NodeError> {
+    pub(crate) async fn list_turn(&self) -> Result<Permit, NodeError> {
         let turn = timeout(OPERATION_BUDGET, Arc::clone(&self.0.places.lists).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
@@ -152,7 +152,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::Busy`] where it does not come before the other node gives up.
-    pub(in crate::node) async fn rows_turn(&self) -> Result<Permit, NodeError> {
+    pub(crate) async fn rows_turn(&self) -> Result<Permit, NodeError> {
         let turn = timeout(ROWS_BUDGET, Arc::clone(&self.0.places.rows).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
@@ -161,7 +161,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
-    pub(in crate::node) fn long_job(&self) -> Result<Permit, NodeError> {
+    pub(crate) fn long_job(&self) -> Result<Permit, NodeError> {
         take(&self.0.places.long_jobs, 1)
     }
 }
@@ -174,7 +174,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::{Permits, take, timeout};
-    use crate::base::limits::{REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX};
+    use ringfort_base::limits::{REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX};
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {

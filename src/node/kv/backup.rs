@@ -7,13 +7,13 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::base::{release, time};
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
-use crate::node::kv::export::{Lines, Pieces};
-use crate::node::{Node, worker};
-use crate::proto::control::Command;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
+use crate::kv::export::{Lines, Pieces};
+use crate::{Node, worker};
+use ringfort_base::{release, time};
+use ringfort_proto::control::Command;
 
 pub mod claim;
 mod files;

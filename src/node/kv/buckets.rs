@@ -1,11 +1,11 @@
 //! Creates, changes, lists and removes buckets for the API and the console.
 
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::proto::control::{Applied, Bucket, Command, Refused, restore};
-use crate::proto::kv::bucket::{Class, Definition, Kind};
+use crate::Node;
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::time;
+use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
+use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 
 /// A wish for a bucket: what is not named stays as it is, or is the default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -61,7 +61,7 @@ impl Node {
             return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
         }
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
-        let definition = known.unwrap_or_default().with(&options);
+        let definition = with_options(known.unwrap_or_default(), &options);
         let command = Command::PutBucket { name: name.to_owned(), definition };
         let applied = self.order(caller, command).await?;
         if applied == Applied::Made {
@@ -93,35 +93,35 @@ impl Node {
     }
 }
 
-impl Definition {
-    /// This definition with a wish fulfilled. A smaller `n` takes `r` and `w` down to a majority with it where the wish
-    /// does not name them.
-    fn with(mut self, options: &BucketOptions) -> Self {
-        if let Some(n) = options.n {
-            let majority = n / 2 + 1;
-            self = Self { n, r: majority, w: majority, ..self };
-        }
-        Self {
-            kind: options.kind.unwrap_or(self.kind),
-            r: options.r.unwrap_or(self.r),
-            w: options.w.unwrap_or(self.w),
-            ttl_ms: options.ttl_ms.unwrap_or(self.ttl_ms),
-            class: options.class.unwrap_or(self.class),
-            n: self.n,
-        }
+/// The definition with these options. A smaller `n` takes `r` and `w` down to a majority with it where the options
+/// do not name them.
+fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
+    if let Some(n) = options.n {
+        let majority = n / 2 + 1;
+        old = Definition { n, r: majority, w: majority, ..old };
+    }
+    Definition {
+        kind: options.kind.unwrap_or(old.kind),
+        r: options.r.unwrap_or(old.r),
+        w: options.w.unwrap_or(old.w),
+        ttl_ms: options.ttl_ms.unwrap_or(old.ttl_ms),
+        class: options.class.unwrap_or(old.class),
+        n: old.n,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::BucketOptions;
-    use crate::proto::kv::bucket::Definition;
+    use super::with_options;
+    use ringfort_proto::kv::bucket::Definition;
 
     #[test]
     fn a_wish_for_fewer_replicas_brings_their_majority() {
-        let one = Definition::default().with(&BucketOptions { n: Some(1), ..BucketOptions::default() });
+        let one = with_options(Definition::default(), &BucketOptions { n: Some(1), ..BucketOptions::default() });
         assert_eq!((one.n, one.r, one.w), (1, 1, 1));
-        let five = Definition::default().with(&BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
+        let five =
+            with_options(Definition::default(), &BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
         assert!(one.check().is_ok() && five.check().is_ok());
     }

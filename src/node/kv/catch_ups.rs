@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
-pub(in crate::node) struct CatchUps {
+pub(crate) struct CatchUps {
     begun: AtomicU64,
     /// The newest that has ended. Whoever holds it asks.
     ended: Mutex<u64>,
@@ -16,7 +16,7 @@ pub(in crate::node) struct CatchUps {
 impl CatchUps {
     /// Returns when a question that began after this was called has ended, well or not: an older one may have been answered
     /// before what the caller has in mind was done. This caller asks where nobody else has.
-    pub(in crate::node) async fn after_now(&self, ask: impl Future<Output = ()>) {
+    pub(crate) async fn after_now(&self, ask: impl Future<Output = ()>) {
         let begun = self.begun.load(Ordering::Acquire);
         let mut ended = self.ended.lock().await;
         if *ended > begun {

@@ -1,51 +1,51 @@
 //! Requests of devices, over the owners of a key: the cores of `proto::kv::quorum` and `proto::kv::forward`, driven by
 //! tasks. Here is what they have in common; [`write`] mints, [`read`] reads, [`forward`] hands a write to an owner.
 
-use crate::base::id::NodeId;
-use crate::base::limits::OPERATION_BUDGET;
-use crate::base::time;
-use crate::node::cluster::view::{View, now_ms, rule};
-use crate::node::error::NodeError;
-use crate::proto::kv::causal::Context;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::{Stamp, Update};
-use crate::proto::kv::quorum::Quorum;
-use crate::proto::message::{Ended, Failure};
+use crate::cluster::view::{View, now_ms, rule};
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::causal::Context;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Stamp, Update};
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::message::{Ended, Failure};
 
-pub(in crate::node) mod answered;
+pub(crate) mod answered;
 mod batch;
-pub(in crate::node) mod batcher;
-pub(in crate::node) mod forward;
-pub(in crate::node) mod read;
+pub(crate) mod batcher;
+pub(crate) mod forward;
+pub(crate) mod read;
 mod timer;
-pub(in crate::node) mod write;
+pub(crate) mod write;
 
 /// A write as it was asked for.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct WriteRequest {
-    pub(in crate::node) place: IndexKey,
-    pub(in crate::node) update: Update,
+pub(crate) struct WriteRequest {
+    pub(crate) place: IndexKey,
+    pub(crate) update: Update,
     /// `?w=`, checked.
-    pub(in crate::node) w: Option<u8>,
+    pub(crate) w: Option<u8>,
     /// By the clock of the cores.
-    pub(in crate::node) deadline_ms: u64,
+    pub(crate) deadline_ms: u64,
     /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
-    pub(in crate::node) may_repeat: bool,
+    pub(crate) may_repeat: bool,
 }
 
 impl WriteRequest {
     /// With the whole time that a request may take.
-    pub(in crate::node) fn new(place: IndexKey, update: Update, w: Option<u8>) -> Self {
+    pub(crate) fn new(place: IndexKey, update: Update, w: Option<u8>) -> Self {
         Self { place, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
     }
 }
 
 /// A write that is on enough disks.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct Done {
-    pub(in crate::node) context: Context,
-    pub(in crate::node) stamp: Stamp,
-    pub(in crate::node) acked_by: Vec<NodeId>,
+pub(crate) struct Done {
+    pub(crate) context: Context,
+    pub(crate) stamp: Stamp,
+    pub(crate) acked_by: Vec<NodeId>,
 }
 
 /// What a write to this place needs, with more owners where the client wants more.
@@ -59,7 +59,7 @@ fn write_rules(view: &View, place: &IndexKey, w: Option<u8>) -> Option<Vec<Quoru
 }
 
 /// The bucket went in between.
-pub(in crate::node) fn bucket_gone(place: &IndexKey) -> NodeError {
+pub(crate) fn bucket_gone(place: &IndexKey) -> NodeError {
     NodeError::NoSuchBucket { name: format!("number {}", place.bucket().0) }
 }
 
@@ -78,7 +78,7 @@ impl From<Failure> for NodeError {
 }
 
 /// How a write ended, for the node that forwarded it.
-pub(in crate::node) fn ended(result: Result<Done, NodeError>) -> Ended {
+pub(crate) fn ended(result: Result<Done, NodeError>) -> Ended {
     match result {
         Ok(Done { context, stamp, acked_by }) => Ended::Ok { context, stamp, acked_by },
         Err(NodeError::OutcomeUnknown { acked_by }) => Ended::Unknown { acked_by },

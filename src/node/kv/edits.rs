@@ -1,12 +1,12 @@
 //! Changes that people make to values by hand: the audit notes each, so that the page of a key can say who it was. Writes of
 //! devices are too many for that.
 
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::proto::access::audit::Chain;
-use crate::proto::cluster::ring;
-use crate::proto::control::Command;
-use crate::proto::kv::key::Key;
+use crate::Node;
+use crate::access::Caller;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::cluster::ring;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::key::Key;
 
 /// A change by hand.
 #[derive(Debug, Clone, PartialEq, Eq)]

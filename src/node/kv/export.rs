@@ -8,23 +8,23 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::base::limits::{EXPORT_AHEAD, OPERATION_BUDGET};
-use crate::base::time;
-use crate::node::cluster::view::now_ms;
-use crate::node::diagnostics::drill;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::node::kv::export::columns::Columns;
-use crate::node::kv::export::table::CsvStyle;
-use crate::node::kv::import::exported;
-use crate::node::kv::list::Range;
-use crate::node::kv::list::walk::{Ready, Walk};
-use crate::node::{Node, worker};
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::Definition;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::{Object, Sibling};
-use crate::proto::kv::rows::{Depth, Way};
+use crate::cluster::view::now_ms;
+use crate::diagnostics::drill;
+use crate::error::NodeError;
+use crate::kv::admission::Permit;
+use crate::kv::export::columns::Columns;
+use crate::kv::export::table::CsvStyle;
+use crate::kv::import::exported;
+use crate::kv::list::Range;
+use crate::kv::list::walk::{Ready, Walk};
+use crate::{Node, worker};
+use ringfort_base::limits::{EXPORT_AHEAD, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Object, Sibling};
+use ringfort_proto::kv::rows::{Depth, Way};
 
 mod columns;
 pub mod table;
@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// All values of a bucket, without its definition.
-    pub(in crate::node) fn rows_of(&self, bucket: &Bucket, place: Arc<Permit>) -> Lines {
+    pub(crate) fn rows_of(&self, bucket: &Bucket, place: Arc<Permit>) -> Lines {
         let walk = self.walk_all(bucket, Vec::new(), place);
         Lines(Job { text: Text::Lines { definition: None }, walk, has_begun: false })
     }
@@ -131,11 +131,11 @@ impl Node {
 }
 
 /// The lines of a bucket, for a backup.
-pub(in crate::node) struct Lines(Job);
+pub(crate) struct Lines(Job);
 
 impl Lines {
     /// The next of them, and the rest; `None` at the end.
-    pub(in crate::node) async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
+    pub(crate) async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
         gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
     }
 }

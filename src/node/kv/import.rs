@@ -15,25 +15,25 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::base::{compressed, rng, time};
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::node::kv::buckets::BucketOptions;
-use crate::node::kv::import::row_write::ExistingRow;
-use crate::node::kv::import::rows::{Entry, Format, Row, Rows, Shape};
-use crate::node::kv::import::storing::{Progress, Storing};
-use crate::node::{Node, worker};
-use crate::proto::control::{Bucket, Command, Refused};
-use crate::proto::kv::bucket::{Definition, Kind};
-use crate::proto::kv::key::check_bucket_name;
-use crate::proto::kv::object::Action;
-use crate::store::data_dir;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::kv::admission::Permit;
+use crate::kv::buckets::BucketOptions;
+use crate::kv::import::row_write::ExistingRow;
+use crate::kv::import::rows::{Entry, Format, Row, Rows, Shape};
+use crate::kv::import::storing::{Progress, Storing};
+use crate::{Node, worker};
+use ringfort_base::{compressed, rng, time};
+use ringfort_proto::control::{Bucket, Command, Refused};
+use ringfort_proto::kv::bucket::{Definition, Kind};
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::kv::object::Action;
+use ringfort_store::data_dir;
 
-pub(in crate::node) mod exported;
+pub(crate) mod exported;
 pub mod row_write;
 pub mod rows;
-pub(in crate::node) mod storing;
+pub(crate) mod storing;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -159,7 +159,7 @@ impl Node {
     }
 
     /// Keeps a body in a file without a name, which is gone with the last who has it open.
-    pub(in crate::node) async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
+    pub(crate) async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: "keeping the upload", source };
         let dir = self.0.data_dir.clone();
         let mut file = worker::block("keeping the upload", move || data_dir::unnamed(&dir).map_err(failed)).await?;

@@ -4,18 +4,18 @@
 
 use std::sync::Arc;
 
-use crate::base::codec::Blob;
-use crate::base::id::BucketId;
-use crate::base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::cluster::view::now_ms;
-use crate::node::error::NodeError;
-use crate::node::kv::list::walk::{Ready, Walk};
-use crate::proto::kv::rows::{Depth, Way};
+use crate::Node;
+use crate::cluster::view::now_ms;
+use crate::error::NodeError;
+use crate::kv::list::walk::{Ready, Walk};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::kv::rows::{Depth, Way};
 
-pub(in crate::node) mod here;
-pub(in crate::node) mod walk;
+pub(crate) mod here;
+pub(crate) mod walk;
 
 /// Bytes of a value that a list shows beside its key.
 const SHORT_BYTES_MAX: usize = 4096;
@@ -77,7 +77,7 @@ impl Node {
         self.list_bucket(bucket, range, limit, Depth::Whole).await
     }
 
-    pub(in crate::node) async fn list_bucket(
+    pub(crate) async fn list_bucket(
         &self,
         bucket: BucketId,
         range: Range,

@@ -3,21 +3,21 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
-use crate::base::{pulse, time};
-use crate::node::cluster::view::{Known, View, now_ms};
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator;
-use crate::node::kv::coordinator::WriteRequest;
-use crate::node::{Node, worker};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::{Object, Update};
-use crate::proto::message::{
+use crate::cluster::view::{Known, View, now_ms};
+use crate::error::NodeError;
+use crate::kv::coordinator;
+use crate::kv::coordinator::WriteRequest;
+use crate::{Node, worker};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::{pulse, time};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Object, Update};
+use ringfort_proto::message::{
     Forwarded, Holding, Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Sealed, Why, WireKey,
 };
-use crate::store::partition::{Pending, StoreError};
+use ringfort_store::partition::{Pending, StoreError};
 
 /// A merge on its way to this node's disk.
 struct Merging {
@@ -28,7 +28,7 @@ struct Merging {
 }
 
 /// What this node holds durably at a place.
-pub(in crate::node) fn holding(node: &Node, place: &IndexKey) -> Holding {
+pub(crate) fn holding(node: &Node, place: &IndexKey) -> Holding {
     let object = match node.0.store.read(place) {
         Ok(Some(object)) => object,
         Ok(None) => return Holding::Nothing,
@@ -153,7 +153,7 @@ impl Node {
     }
 
     /// What is durable at a place.
-    pub(in crate::node) fn held(&self, place: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
+    pub(crate) fn held(&self, place: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
         let place = place.get().ok_or(Why::NotYet)?;
         // What is damaged here is not served; others have it.
         let object = self.0.store.read(&place).map_err(|_damaged| Why::NotYet)?;
@@ -228,7 +228,7 @@ impl Node {
         Response::Received
     }
 
-    pub(in crate::node) fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
+    pub(crate) fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
         let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
         caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })

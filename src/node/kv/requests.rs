@@ -8,22 +8,22 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::base::id::{NodeId, OpId, PartitionId};
-use crate::base::limits::{KEYED_OP_TTL, MEMORY_GRACE, OPERATION_BUDGET};
-use crate::base::{checksum, rng, time};
-use crate::node::Node;
-use crate::node::cluster::view::{View, now_ms};
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator::read::Level;
-use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone};
-use crate::proto::cluster::ring::layout::Assignment;
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Context, token};
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::apply::{Outcome, Refusal};
-use crate::proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update, apply};
-use crate::store::partition::{Decision, Next, Pending};
+use crate::Node;
+use crate::cluster::view::{View, now_ms};
+use crate::error::NodeError;
+use crate::kv::coordinator::read::Level;
+use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
+use ringfort_base::id::{NodeId, OpId, PartitionId};
+use ringfort_base::limits::{KEYED_OP_TTL, MEMORY_GRACE, OPERATION_BUDGET};
+use ringfort_base::{checksum, rng, time};
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Context, token};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::{Outcome, Refusal};
+use ringfort_proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update, apply};
+use ringfort_store::partition::{Decision, Next, Pending};
 
 /// Makes operation ids that nobody else makes: a random start and a count.
 pub struct OpIds {
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// Stores a value in a bucket that no request can name.
-    pub(in crate::node) async fn put_internal(
+    pub(crate) async fn put_internal(
         &self,
         view: &View,
         bucket: &Bucket,
@@ -191,7 +191,7 @@ impl Node {
     }
 
     /// Writes here, over the owners, or at one of them.
-    pub(in crate::node) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
+    pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
         let place = &wanted.place;
         let assignment = view.assignment(place.partition());
         let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
@@ -354,14 +354,14 @@ impl Node {
     }
 
     /// The next write of this life of the node.
-    pub(in crate::node) fn next_mint(&self, next: Next) -> NewVersion {
+    pub(crate) fn next_mint(&self, next: Next) -> NewVersion {
         let Next { counter, above } = next;
         let behind_ms = self.0.cluster.alarms.behind_ms();
         NewVersion { actor: self.0.store.actor(), counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
     }
 
     /// Deletions go on when there is no room for more.
-    pub(in crate::node) fn room_for(&self, action: &Action) -> Result<(), NodeError> {
+    pub(crate) fn room_for(&self, action: &Action) -> Result<(), NodeError> {
         match action {
             Action::Put { .. } => self.check_space(),
             Action::Delete => Ok(()),
@@ -375,7 +375,7 @@ fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
 }
 
 /// Which operations are remembered now.
-pub(in crate::node) fn memory() -> Memory {
+pub(crate) fn memory() -> Memory {
     let (now_ms, lived_ms) = time::steady_ms();
     Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }
 }

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::base::id::NodeId;
-use crate::node::access::certificate::Authority;
-use crate::node::cluster::join;
-use crate::node::open::NodeOpenError;
-use crate::proto::cluster::invite::JoinToken;
-use crate::proto::control;
-use crate::store::identity::Identity;
+use crate::access::certificate::Authority;
+use crate::cluster::join;
+use crate::open::NodeOpenError;
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_proto::control;
+use ringfort_store::identity::Identity;
 
 /// Other nodes of its cluster that are where the join token of a node leads that is in already: the command that it joined by
 /// may start it again for ever. Refuses where one of them has its number: a machine that was made from an image of another.

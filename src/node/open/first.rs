@@ -1,13 +1,13 @@
 //! The first state of the control plane: this node's own command in a new cluster, else what the cluster sends.
 
-use crate::base::limits::JOIN_STATE_REMINDER;
-use crate::base::{rng, time};
-use crate::control::consensus::Consensus as _;
-use crate::control::group::Group;
-use crate::node::open::NodeOpenError;
-use crate::proto::control;
-use crate::proto::control::Command;
-use crate::store::identity::Identity;
+use crate::open::NodeOpenError;
+use ringfort_base::limits::JOIN_STATE_REMINDER;
+use ringfort_base::{rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::control;
+use ringfort_proto::control::Command;
+use ringfort_store::identity::Identity;
 
 /// The cluster's first command, where it was not given yet.
 pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {

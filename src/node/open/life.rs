@@ -1,7 +1,7 @@
 //! Numbers the runs of a node. The number rises with every start.
 
-use crate::base::time;
-use crate::store::marks::MarksFile;
+use ringfort_base::time;
+use ringfort_store::marks::MarksFile;
 
 /// Each start is higher than all before, also in a directory that was put back from a copy, as long as the clock was not:
 /// else the others take it for the copy that it is, and it has to wait until they have forgotten the life of before. In

@@ -9,19 +9,19 @@ use futures_util::future;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::base::shared::Shared;
-use crate::base::{pulse, time};
-use crate::control::consensus::Consensus as _;
-use crate::control::group::Group;
-use crate::node::error::NodeError;
-use crate::node::worker;
-use crate::proto::control::{Command, Refused};
-use crate::proto::tasks::TaskError;
-use crate::proto::tasks::definition::On;
-use crate::proto::tasks::scheduler::{Now, Scheduler, Step, TaskRequest, TaskResponse};
-use crate::proto::tasks::state::{Leader, TaskCommand, Tasks};
-use crate::store;
-use crate::store::tasks::LocalTasks;
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_base::shared::Shared;
+use ringfort_base::{pulse, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::control::{Command, Refused};
+use ringfort_proto::tasks::TaskError;
+use ringfort_proto::tasks::definition::On;
+use ringfort_proto::tasks::scheduler::{Now, Scheduler, Step, TaskRequest, TaskResponse};
+use ringfort_proto::tasks::state::{Leader, TaskCommand, Tasks};
+use ringfort_store as store;
+use ringfort_store::tasks::LocalTasks;
 
 const DISK_RETRY: Duration = Duration::from_secs(5);
 

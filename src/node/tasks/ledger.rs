@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::base::codec::Blob;
-use crate::base::limits::LEDGER_ROWS_KEPT;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::node::kv::list::Range;
-use crate::node::tasks::dispatcher::Dispatcher;
-use crate::node::tasks::view::RunView;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::Action;
-use crate::proto::kv::rows::{Depth, Way};
-use crate::proto::tasks::definition::On;
-use crate::proto::tasks::ledger::{BUCKET, Outcome, Row};
-use crate::proto::tasks::schedule::tick_text;
-use crate::proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
+use crate::Node;
+use crate::error::NodeError;
+use crate::kv::list::Range;
+use crate::tasks::dispatcher::Dispatcher;
+use crate::tasks::view::RunView;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::LEDGER_ROWS_KEPT;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::tasks::definition::On;
+use ringfort_proto::tasks::ledger::{BUCKET, Outcome, Row};
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
 /// Sorts after every position.

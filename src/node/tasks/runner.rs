@@ -8,18 +8,18 @@ use hyper::StatusCode;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::base::limits::{
+use crate::error::NodeError;
+use crate::update::download;
+use crate::{Node, worker};
+use ringfort_base::limits::{
     NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_REFUSED_PAUSE_MAX, TASK_RETRY_MS, TASK_STOP_WAIT,
 };
-use crate::net::call::Endpoint;
-use crate::node::error::NodeError;
-use crate::node::update::download;
-use crate::node::{Node, worker};
-use crate::proto::tasks::definition::{Definition, On};
-use crate::proto::tasks::ledger::Outcome;
-use crate::proto::tasks::schedule::tick_text;
-use crate::proto::tasks::scheduler::{Lease, over_limit};
-use crate::proto::tasks::state::Tasks;
+use ringfort_net::call::Endpoint;
+use ringfort_proto::tasks::definition::{Definition, On};
+use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::scheduler::{Lease, over_limit};
+use ringfort_proto::tasks::state::Tasks;
 
 /// Between two heartbeats of a node: three may get lost.
 const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);

@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::time;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::proto::tasks::definition::{Document, On};
-use crate::proto::tasks::ledger::{Row, Try};
-use crate::proto::tasks::program::Program;
-use crate::proto::tasks::schedule::tick_text;
-use crate::proto::tasks::scheduler::{TaskRequest, TaskResponse};
-use crate::proto::tasks::state::{Run, Task};
+use crate::Node;
+use crate::error::NodeError;
+use ringfort_base::time;
+use ringfort_proto::tasks::definition::{Document, On};
+use ringfort_proto::tasks::ledger::{Row, Try};
+use ringfort_proto::tasks::program::Program;
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
+use ringfort_proto::tasks::state::{Run, Task};
 
 /// A task. One that runs on each node has the runs of the node that is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,10 +10,10 @@ use std::{fs, io};
 use flate2::read::{GzDecoder, MultiGzDecoder};
 use self_update::{Extract, VerifyingKey, verify_signature};
 
-use crate::base::compressed::{GZIP_MAGIC, LAYERS_MAX};
-use crate::base::limits::RELEASE_FILE_BYTES_MAX;
-use crate::base::{compressed, release};
-use crate::node::diagnostics::status::TARGET;
+use crate::diagnostics::status::TARGET;
+use ringfort_base::compressed::{GZIP_MAGIC, LAYERS_MAX};
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::{compressed, release};
 
 /// Bytes of a name in the head of a tar entry, which begins with it.
 const NAME_BYTES: usize = 100;

@@ -18,10 +18,10 @@ use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
 use ureq::{Agent, Error, Proxy};
 
-use crate::base::limits::RELEASE_FILE_BYTES_MAX;
-use crate::base::{redact, release};
-use crate::net::resolve;
-use crate::node::diagnostics::status::TARGET;
+use crate::diagnostics::status::TARGET;
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::{redact, release};
+use ringfort_net::resolve;
 
 /// Where Linux systems keep the authorities that they trust.
 const SYSTEM_ROOTS: [&str; 3] =

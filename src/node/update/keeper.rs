@@ -9,25 +9,25 @@ use std::time::Duration;
 
 use tokio::process;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{RELEASE_PIECE_BYTES, ROLLBACK_OPEN};
-use crate::base::{release, time};
-use crate::node::access::Caller;
-use crate::node::cluster::survival;
-use crate::node::diagnostics::inside::procfs;
-use crate::node::diagnostics::supervisor::WORKER_OF;
-use crate::node::error::NodeError;
-use crate::node::update::{about, io_error};
-use crate::node::{Node, worker};
-use crate::proto::cluster::clock::Time;
-use crate::proto::control::Command;
-use crate::proto::control::members::MemberState;
-use crate::proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
-use crate::proto::diagnostics::dates;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::store::slots;
-use crate::store::slots::{Slots, Trial};
+use crate::access::Caller;
+use crate::cluster::survival;
+use crate::diagnostics::inside::procfs;
+use crate::diagnostics::supervisor::WORKER_OF;
+use crate::error::NodeError;
+use crate::update::{about, io_error};
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{RELEASE_PIECE_BYTES, ROLLBACK_OPEN};
+use ringfort_base::{release, time};
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
+use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_store::slots;
+use ringfort_store::slots::{Slots, Trial};
 
 /// Has a program look at the files and the configuration of a machine that runs, instead of starting.
 pub const REHEARSAL: &str = "RINGFORT_REHEARSAL";
@@ -234,7 +234,7 @@ impl Node {
     }
 
     /// A piece of the signed file for another machine; nothing where it is not here.
-    pub(in crate::node) async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
+    pub(crate) async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
         let data = self.0.data_dir.clone();
         // Another name may lead anywhere.
         if !release::is_one(&release) {
@@ -283,7 +283,7 @@ mod tests {
     use std::time::Duration;
 
     use super::age;
-    use crate::proto::cluster::clock::{Clock, Reading, Time};
+    use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 
     #[test]
     fn a_wrong_clock_neither_ages_an_update_nor_keeps_it_young() {

@@ -2,13 +2,13 @@
 
 use serde::Serialize;
 
-use crate::base::limits::PROBATION;
-use crate::base::{release, time};
-use crate::node::Node;
-use crate::node::cluster::survival;
-use crate::proto::control::State;
-use crate::proto::control::members::MemberState;
-use crate::proto::control::update::{Progress, Rollout, Stage};
+use crate::Node;
+use crate::cluster::survival;
+use ringfort_base::limits::PROBATION;
+use ringfort_base::{release, time};
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::update::{Progress, Rollout, Stage};
 
 /// A restart with what comes before and after it, besides the probation.
 const RESTART_S: u64 = 5;

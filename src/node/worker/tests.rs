@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::watch;
 
 use super::{block, keep, name, spawn};
-use crate::base::tasks::{Kind, TaskStats};
-use crate::base::{tasks, time};
-use crate::node::error::NodeError;
+use crate::error::NodeError;
+use ringfort_base::tasks::{Kind, TaskStats};
+use ringfort_base::{tasks, time};
 
 fn looked(name: &str) -> TaskStats {
     tasks::look().into_iter().find(|looked| looked.name == name).unwrap()

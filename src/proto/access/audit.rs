@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::AUDIT_ENTRIES_MAX;
-use crate::base::{checksum, codec, time};
+use ringfort_base::limits::AUDIT_ENTRIES_MAX;
+use ringfort_base::{checksum, codec, time};
 
 #[cfg(test)]
 mod tests;

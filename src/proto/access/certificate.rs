@@ -2,8 +2,8 @@
 
 use core::net::{IpAddr, Ipv6Addr};
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::time;
 
 /// What the name of a node's certificate among nodes ends in. No certificate for devices carries such a name alone, and
 /// none may be shown by a client, as these may.
@@ -179,7 +179,7 @@ mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
 
     use super::{peer, peer_name, read};
-    use crate::base::id::{ClusterId, NodeId};
+    use ringfort_base::id::{ClusterId, NodeId};
 
     fn made(names: &[&str]) -> Vec<u8> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::proto::access::scope::Scope;
-use crate::proto::control::{SessionKey, State};
+use crate::access::scope::Scope;
+use crate::control::{SessionKey, State};
 
 /// What a caller authenticated with.
 #[derive(Debug, Clone, PartialEq, Eq)]

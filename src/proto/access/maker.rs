@@ -3,11 +3,11 @@
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
 //! maker, and its text ends with `(ref INVITE-STAMP)`. That text is therefore a stored format.
 
-use crate::base::{checksum, codec};
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::Need;
-use crate::proto::control::members::{Change, Invite};
-use crate::proto::control::{Command, State};
+use crate::access::audit::Via;
+use crate::access::scope::Need;
+use crate::control::members::{Change, Invite};
+use crate::control::{Command, State};
+use ringfort_base::{checksum, codec};
 
 /// The admin who made an invite or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -94,10 +94,10 @@ fn digest(parts: &[&[u8]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::is_revoked;
-    use crate::proto::access::audit::{By, Outcome, Via};
-    use crate::proto::access::scope::Scope;
-    use crate::proto::control::members::Invite;
-    use crate::proto::control::{State, Token};
+    use crate::access::audit::{By, Outcome, Via};
+    use crate::access::scope::Scope;
+    use crate::control::members::Invite;
+    use crate::control::{State, Token};
 
     const INVITE: Invite = Invite { hash: [0; 32], made_ms: 10, expires_ms: 100, replaces: None, used_by: None };
 

@@ -2,7 +2,7 @@
 //! §3.1.1.2, ASVS 6.2.4). Digits, marks and look-alikes do not disguise a common one. Length counts; there are no
 //! composition rules.
 
-use crate::base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
+use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN};
 
 #[cfg(test)]
 mod tests;

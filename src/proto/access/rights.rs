@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_BYTES_MAX, TOKEN_AREAS_MAX};
-use crate::proto::access::scope::Scope;
-use crate::proto::kv::key;
+use crate::access::scope::Scope;
+use crate::kv::key;
+use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_BYTES_MAX, TOKEN_AREAS_MAX};
 
 /// A bucket, or the keys in it that begin with a prefix. People write it as a key's path has it: `readings/site-7/`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -149,9 +149,9 @@ impl From<Vec<Right>> for Rights {
 #[cfg(test)]
 mod tests {
     use super::{Area, Rights};
-    use crate::base::codec;
-    use crate::base::limits::TOKEN_AREAS_MAX;
-    use crate::proto::access::scope::Scope;
+    use crate::access::scope::Scope;
+    use ringfort_base::codec;
+    use ringfort_base::limits::TOKEN_AREAS_MAX;
 
     fn area(text: &str) -> Area {
         Area::parse(text).unwrap()

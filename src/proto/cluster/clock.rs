@@ -9,8 +9,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_LOOKS_APART, CLOCK_SET_AT_START, CLOCK_SKEW_MAX};
-use crate::base::time::millis;
+use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_LOOKS_APART, CLOCK_SET_AT_START, CLOCK_SKEW_MAX};
+use ringfort_base::time::millis;
 
 /// Both clocks at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -149,8 +149,8 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::{Clock, Reading};
-    use crate::base::limits::CLOCK_BELIEVED_AFTER;
-    use crate::base::time::millis;
+    use ringfort_base::limits::CLOCK_BELIEVED_AFTER;
+    use ringfort_base::time::millis;
 
     const MINUTE: u64 = 60_000;
     const HOUR: u64 = 60 * MINUTE;

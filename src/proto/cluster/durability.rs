@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 /// How far a journal is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -280,7 +280,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{Doubt, DurablePositions, Gap, Memory, Reach, Remembered, Verdict, VoteGuard};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

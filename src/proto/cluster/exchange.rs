@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::merkle::Leaves;
+use crate::cluster::merkle::Leaves;
+use ringfort_base::id::{NodeId, PartitionId};
 
 pub mod heals;
 

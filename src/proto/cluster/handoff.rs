@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 /// How long a source is left alone after it refused or said nothing.
 pub const RETRY_MS: u64 = 500;
@@ -285,7 +285,7 @@ impl<P: Clone> Pull<P> {
 #[cfg(test)]
 mod tests {
     use super::{Effect, Here, PAGE_MS, Pull, RETRY_MS};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     const ME: NodeId = NodeId(9);
     const A: NodeId = NodeId(1);

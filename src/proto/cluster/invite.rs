@@ -11,10 +11,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{JOIN_TOKEN_CHARS_MAX, NODE_ADDRESSES_MAX};
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec};
-use crate::proto::control::members::is_address;
+use crate::control::members::is_address;
+use ringfort_base::limits::{JOIN_TOKEN_CHARS_MAX, NODE_ADDRESSES_MAX};
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec};
 
 /// What every token begins with: known at sight, and found by those who search texts for secrets.
 pub const PREFIX: &str = "ringfort-join-";
@@ -148,9 +148,9 @@ impl JoinToken {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::redact::Redacted;
-    use crate::base::{checksum, codec};
-    use crate::proto::cluster::invite::{BadToken, JoinToken};
+    use crate::cluster::invite::{BadToken, JoinToken};
+    use ringfort_base::redact::Redacted;
+    use ringfort_base::{checksum, codec};
 
     fn token() -> JoinToken {
         JoinToken {

@@ -3,9 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::codec::DecodeError;
-use crate::base::id::{ClusterId, NodeId};
+use ringfort_base::codec;
+use ringfort_base::codec::DecodeError;
+use ringfort_base::id::{ClusterId, NodeId};
 
 /// The format of both.
 const VERSION: u8 = 1;

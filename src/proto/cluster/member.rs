@@ -17,16 +17,16 @@ use foca::{
     Config, Foca, Member, NoCustomBroadcast, Notification, PeriodicParams, PostcardCodec, Runtime, State, Timer,
 };
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{
+use crate::cluster::member::clock::{SeededRng, Timers};
+use crate::cluster::member::identity::Id;
+use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
+use crate::cluster::member::view::{Link, PeerState, Sight, Status};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{
     GOODBYE_EVERY, HEALTH_RECOVERS, HEALTH_SCORE_MAX, KNOCK_FIRST, KNOCK_LONGEST, LAG_PAUSE, LAG_UNHEALTHY,
     MEMBER_BEAT, MEMBER_MESSAGES_WAITING_MAX, PROBE_ANSWER, PROBE_EVERY, SUSPICION, SWIM_PACKET_BYTES,
 };
-use crate::base::time::millis;
-use crate::proto::cluster::member::clock::{SeededRng, Timers};
-use crate::proto::cluster::member::identity::Id;
-use crate::proto::cluster::member::message::{Goodbye, Ignored, News, Record};
-use crate::proto::cluster::member::view::{Link, PeerState, Sight, Status};
+use ringfort_base::time::millis;
 
 mod clock;
 mod identity;

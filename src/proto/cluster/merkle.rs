@@ -7,7 +7,7 @@
 //!
 //! Source: Merkle 1987; DeCandia 2007 §4.7.
 //!
-//! [`Object::fingerprint`]: crate::proto::kv::object::Object::fingerprint
+//! [`Object::fingerprint`]: crate::kv::object::Object::fingerprint
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3;

@@ -20,10 +20,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::base::id::NodeId;
-use crate::proto::cluster::clock::Time;
-use crate::proto::kv::object::{Content, Memory, Object, Sibling};
-use crate::proto::mutant::Mutant;
+use crate::cluster::clock::Time;
+use crate::kv::object::{Content, Memory, Object, Sibling};
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
 
 /// How long everybody may take to say something.
 pub const ANSWER_MS: u64 = 2_000;
@@ -267,11 +267,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{ANSWER_MS, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, goes_in_ms, may_go};
-    use crate::base::codec::Blob;
-    use crate::base::id::{Incarnation, NodeId, OpId};
-    use crate::proto::cluster::clock::Time;
-    use crate::proto::kv::causal::{Actor, Dot};
-    use crate::proto::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
+    use crate::cluster::clock::Time;
+    use crate::kv::causal::{Actor, Dot};
+    use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
+    use ringfort_base::codec::Blob;
+    use ringfort_base::id::{Incarnation, NodeId, OpId};
 
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);

@@ -1,9 +1,9 @@
 //! Orders the nodes that a device should try: near ones first, and among those the less busy. Each device breaks ties
 //! in its own fixed order, so devices spread out and each returns to the same node.
 
-use crate::base::checksum;
-use crate::base::id::NodeId;
-use crate::base::limits::LOAD_STEP;
+use ringfort_base::checksum;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::LOAD_STEP;
 
 /// A node that serves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +30,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::{Candidate, order};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     fn node(node: u64, zone: &str, load: u8) -> Candidate {
         Candidate { node: NodeId(node), url: format!("https://n{node}:7480"), zone: zone.to_owned(), load }

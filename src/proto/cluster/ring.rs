@@ -1,8 +1,8 @@
 //! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
 //! and change owners so that no read misses an acked write (docs/adr/0016-ring-and-transitions.md).
 
-use crate::base::checksum;
-use crate::base::id::{BucketId, PartitionId};
+use ringfort_base::checksum;
+use ringfort_base::id::{BucketId, PartitionId};
 
 pub mod claim;
 pub mod health;
@@ -35,7 +35,7 @@ pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::partition_of;
-    use crate::base::id::{BucketId, PartitionId};
+    use ringfort_base::id::{BucketId, PartitionId};
 
     #[test]
     fn the_partition_of_a_key_never_changes() {

@@ -1,8 +1,8 @@
 //! Applies the commands that change tokens, users and sessions.
 
-use crate::base::limits::{NAME_BYTES_MAX, TOKENS_MAX, USER_SESSIONS_MAX, USERS_MAX};
-use crate::proto::access::scope::Scope;
-use crate::proto::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
+use crate::access::scope::Scope;
+use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
+use ringfort_base::limits::{NAME_BYTES_MAX, TOKENS_MAX, USER_SESSIONS_MAX, USERS_MAX};
 
 impl User {
     fn is_admin(&self) -> bool {

@@ -1,11 +1,11 @@
 //! Describes each command for the audit log, and says whether it concerns access. The text has names and numbers, never
 //! a secret.
 
-use crate::base::time;
-use crate::proto::access::{rights, scope};
-use crate::proto::control::members::{Change, LayoutCommit};
-use crate::proto::control::part::{Drain, Part, Pause};
-use crate::proto::control::{Command, NO_PASSWORD, Token};
+use crate::access::{rights, scope};
+use crate::control::members::{Change, LayoutCommit};
+use crate::control::part::{Drain, Part, Pause};
+use crate::control::{Command, NO_PASSWORD, Token};
+use ringfort_base::time;
 
 impl Command {
     /// What it does, as the rest of a sentence that begins with who gives it.

@@ -1,12 +1,12 @@
 //! Applies the commands that change buckets.
 
-use crate::base::id::BucketId;
-use crate::base::limits::BUCKETS_MAX;
-use crate::proto::cluster::ring::numbers::Numbers;
-use crate::proto::control::{Applied, Bucket, Refused, State};
-use crate::proto::kv::bucket::Definition;
-use crate::proto::kv::key;
-use crate::proto::tasks::ledger;
+use crate::cluster::ring::numbers::Numbers;
+use crate::control::{Applied, Bucket, Refused, State};
+use crate::kv::bucket::Definition;
+use crate::kv::key;
+use crate::tasks::ledger;
+use ringfort_base::id::BucketId;
+use ringfort_base::limits::BUCKETS_MAX;
 
 impl State {
     /// All buckets but the ledger of tasks.

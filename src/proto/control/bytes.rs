@@ -1,10 +1,10 @@
 //! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting, because deep nesting
 //! would overflow the reader's stack.
 
-use crate::base::codec::DecodeError;
-use crate::base::limits::CONTROL_COMMAND_BYTES_MAX;
-use crate::proto::access::audit::By;
-use crate::proto::control::Command;
+use crate::access::audit::By;
+use crate::control::Command;
+use ringfort_base::codec::DecodeError;
+use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
 /// The number of [`Command::Ordered`].
 const ORDERED: u32 = 13;
@@ -48,10 +48,10 @@ fn orders(mut bytes: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::codec::DecodeError;
-    use crate::base::limits::CONTROL_COMMAND_BYTES_MAX;
-    use crate::proto::access::audit::{By, Via};
-    use crate::proto::control::Command;
+    use crate::access::audit::{By, Via};
+    use crate::control::Command;
+    use ringfort_base::codec::DecodeError;
+    use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
     fn ordered(command: Command) -> Command {
         let by = By { name: "ann".into(), via: Via::Local, from: None, at_ms: 1 };

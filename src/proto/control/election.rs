@@ -9,8 +9,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::proto::control::voters;
+use crate::control::voters;
+use ringfort_base::id::NodeId;
 
 /// What to do now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,7 +139,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{ElectionTimer, Step};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     const LEASE: u64 = 750;
 

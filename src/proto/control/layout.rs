@@ -8,17 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout};
-use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::cluster::ring::plan::{Plan, Preview};
-use crate::proto::control::members::{Change, LayoutCommit, Member, MemberState};
-use crate::proto::control::{Applied, Refused, State};
-use crate::proto::kv::bucket::OutOfRange;
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
+use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::plan::{Plan, Preview};
+use crate::control::members::{Change, LayoutCommit, Member, MemberState};
+use crate::control::{Applied, Refused, State};
+use crate::kv::bucket::OutOfRange;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::PARTITIONS;
 
 #[cfg(test)]
-pub(in crate::proto) mod tests;
+pub(crate) mod tests;
 
 /// So many owners before a cluster of one grows by itself: two survive nothing for writes.
 const GROWN: usize = 3;

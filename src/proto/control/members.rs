@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{
+use crate::cluster::ring::layout::{Candidate, Layout};
+use crate::control::access::{check_name, check_node_name};
+use crate::control::part::{Drain, Part, Pause};
+use crate::control::{Applied, Birth, Refused, State};
+use crate::kv::bucket::OutOfRange;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{
     INVITE_TTL_MAX, INVITES_MAX, NODE_ADDRESS_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_URL_BYTES_MAX, NODE_WEIGHT_DEFAULT,
     NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX, REMOVED_NODES_MAX,
 };
-use crate::base::time;
-use crate::proto::cluster::ring::layout::{Candidate, Layout};
-use crate::proto::control::access::{check_name, check_node_name};
-use crate::proto::control::part::{Drain, Part, Pause};
-use crate::proto::control::{Applied, Birth, Refused, State};
-use crate::proto::kv::bucket::OutOfRange;
+use ringfort_base::time;
 
 #[cfg(test)]
 pub(super) mod tests;

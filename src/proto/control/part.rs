@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::DRAIN_REASON_BYTES_MAX;
-use crate::proto::cluster::ring::layout::Layout;
-use crate::proto::cluster::ring::plan::Plan;
-use crate::proto::control::members::{LayoutCommit, MemberState, not_there};
-use crate::proto::control::{Applied, Refused, State};
+use crate::cluster::ring::layout::Layout;
+use crate::cluster::ring::plan::Plan;
+use crate::control::members::{LayoutCommit, MemberState, not_there};
+use crate::control::{Applied, Refused, State};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 
 /// A node that goes. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

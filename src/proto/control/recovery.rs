@@ -4,10 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::proto::access::audit::{By, Outcome};
-use crate::proto::control::members::MemberState;
-use crate::proto::control::{Birth, Command, Refused, State};
+use crate::access::audit::{By, Outcome};
+use crate::control::members::MemberState;
+use crate::control::{Birth, Command, Refused, State};
+use ringfort_base::id::NodeId;
 
 /// Layout versions, and with them epochs, by which a new beginning is ahead: more than any cluster has changes of layout.
 const EPOCHS_AHEAD: u64 = 1 << 32;
@@ -76,11 +76,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::Recovery;
-    use crate::base::id::NodeId;
-    use crate::proto::access::audit::{By, Via};
-    use crate::proto::control::layout::tests::grown;
-    use crate::proto::control::members::MemberState;
-    use crate::proto::control::{Refused, State};
+    use crate::access::audit::{By, Via};
+    use crate::control::layout::tests::grown;
+    use crate::control::members::MemberState;
+    use crate::control::{Refused, State};
+    use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {
         let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };

@@ -8,10 +8,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::checksum;
-use crate::base::id::NodeId;
-use crate::base::limits::BUCKETS_MAX;
-use crate::proto::control::{Bucket, Command, State};
+use crate::control::{Bucket, Command, State};
+use ringfort_base::checksum;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::BUCKETS_MAX;
 
 const MARKER_PREFIX: &str = "ringfort.unfinished-restore.";
 const WHOLE: &str = "all";
@@ -162,10 +162,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
-    use crate::base::id::NodeId;
-    use crate::base::limits::BUCKETS_MAX;
-    use crate::proto::control::{Command, State};
-    use crate::proto::kv::bucket::Definition;
+    use crate::control::{Command, State};
+    use crate::kv::bucket::Definition;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::BUCKETS_MAX;
 
     fn names(names: &[&str]) -> BTreeSet<String> {
         names.iter().map(|name| (*name).to_owned()).collect()

@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::base::limits::LEDGER_TTL_MS;
-use crate::base::release;
-use crate::base::shared::Shared;
-use crate::proto::control::members::MemberState;
-use crate::proto::control::update::Update;
-use crate::proto::control::{Applied, Refused, State};
-use crate::proto::kv::bucket::Definition;
-use crate::proto::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
-use crate::proto::tasks::{TaskError, ledger};
+use crate::control::members::MemberState;
+use crate::control::update::Update;
+use crate::control::{Applied, Refused, State};
+use crate::kv::bucket::Definition;
+use crate::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
+use crate::tasks::{TaskError, ledger};
+use ringfort_base::limits::LEDGER_TTL_MS;
+use ringfort_base::release;
+use ringfort_base::shared::Shared;
 
 /// The first release that knows these commands.
 const FIRST: &str = "0.2.0";

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::base::id::NodeId;
-use crate::base::release;
-use crate::proto::control::members::{Member, MemberState};
-use crate::proto::control::{Applied, Refused, State};
+use crate::control::members::{Member, MemberState};
+use crate::control::{Applied, Refused, State};
+use ringfort_base::id::NodeId;
+use ringfort_base::release;
 
 #[cfg(test)]
 mod tests;

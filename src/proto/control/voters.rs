@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 /// Members from which on there are this many voters.
 pub const VOTERS: usize = 3;

@@ -6,8 +6,8 @@
 
 use serde::Serialize;
 
-use crate::base::checksum;
-use crate::proto::cluster::member::message::Digests;
+use crate::cluster::member::message::Digests;
+use ringfort_base::checksum;
 
 /// How a node stands to the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -123,7 +123,7 @@ fn is_odd(one: &NodeClaim<'_>, all: &[Option<NodeClaim<'_>>], digest: impl Fn(&D
 #[cfg(test)]
 mod tests {
     use super::{NodeClaim, Part, Verdict, digest, judge};
-    use crate::proto::cluster::member::message::Digests;
+    use crate::cluster::member::message::Digests;
 
     fn said(applied: u64, control: u64) -> NodeClaim<'static> {
         let digests = Digests { applied, control, layout: control, ..Digests::default() };

@@ -7,11 +7,11 @@ use std::fmt;
 
 use serde::{Serialize, Serializer};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::CLOCK_SKEW_MAX;
-use crate::base::time;
-use crate::base::time::millis;
-use crate::proto::diagnostics::alarm::code::{CODES, Code, Severity};
+use crate::diagnostics::alarm::code::{CODES, Code, Severity};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
+use ringfort_base::time;
+use ringfort_base::time::millis;
 
 pub mod code;
 pub mod judge;

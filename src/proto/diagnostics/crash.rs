@@ -4,13 +4,13 @@
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::base::flight::{WorkInProgress, cut};
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::{dates, old_quotes};
+use ringfort_base::flight::{WorkInProgress, cut};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_EVENTS, CRASH_LINE_BYTES, CRASH_LOG_LINES, CRASH_ROWS,
 };
-use crate::base::{checksum, codec};
-use crate::proto::diagnostics::{dates, old_quotes};
+use ringfort_base::{checksum, codec, module_name};
 
 pub mod filter;
 #[cfg(test)]
@@ -469,9 +469,9 @@ pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
     codec::hex(digest.get(..8).unwrap_or_default())
 }
 
-/// What reports a panic is in every one.
+/// The panic hook is in the backtrace of every panic.
 fn is_ours_to_report(frame: &str) -> bool {
-    frame.contains("::report_panics") || frame.contains("::debug::panics")
+    frame.contains("::crashes::panic_hook::")
 }
 
 /// A frame without its number and without the hash of the build.
@@ -498,14 +498,15 @@ fn normal(reason: &str) -> String {
     normal
 }
 
-/// Frames of a backtrace as the standard library writes it: names, without the places between them.
+/// Frames of a backtrace as the standard library writes it: names, without the places between them. Our crates get
+/// the names that users know.
 #[must_use]
 pub fn frames(backtrace: &str) -> Vec<String> {
     let is_frame = |line: &&str| {
         let number = line.split(':').next().unwrap_or_default();
         !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
     };
-    backtrace.lines().map(str::trim).filter(is_frame).map(ToOwned::to_owned).collect()
+    backtrace.lines().map(str::trim).filter(is_frame).map(module_name::for_users).collect()
 }
 
 /// A signal in words.

@@ -1,7 +1,7 @@
 //! Recognises dates that a wrong clock left in logs, timelines, charts and reports. Without this, what a machine wrote while its
 //! clock was a year ahead would count as the newest for a year.
 
-use crate::base::limits::LOG_AHEAD_MS_MAX;
+use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 
 /// 2026-01-01, before the first release. A machine without a working clock battery starts with an earlier date.
 const EARLIEST_MS: u64 = 1_767_225_600_000;

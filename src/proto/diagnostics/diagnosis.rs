@@ -4,14 +4,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, NodeId};
-use crate::proto::diagnostics::crash::filter;
-use crate::proto::diagnostics::logline::filter::Search;
-use crate::proto::diagnostics::logline::merge::Direction;
-use crate::proto::diagnostics::logline::{Key, Level};
-use crate::proto::kv::bucket::BucketSize;
-use crate::proto::kv::rows::Partitions;
+use crate::diagnostics::crash::filter;
+use crate::diagnostics::logline::filter::Search;
+use crate::diagnostics::logline::merge::Direction;
+use crate::diagnostics::logline::{Key, Level};
+use crate::kv::bucket::BucketSize;
+use crate::kv::rows::Partitions;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId};
 
 /// What is asked. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{EVENTS_KEPT, REPAIR_REST_LOOKS, REPAIRS_TOGETHER_MS};
-use crate::proto::cluster::member::view::Status;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::alarm::Key;
-use crate::proto::diagnostics::logline::stamp::Stamp;
+use crate::cluster::member::view::Status;
+use crate::control::members::MemberState;
+use crate::diagnostics::alarm::Key;
+use crate::diagnostics::logline::stamp::Stamp;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{EVENTS_KEPT, REPAIR_REST_LOOKS, REPAIRS_TOGETHER_MS};
 
 pub mod presence;
 #[cfg(test)]

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Level, Record};
+use crate::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::logline::{Level, Record};
+use ringfort_base::id::NodeId;
 
 /// Of lines that are figures.
 pub const TARGET: &str = "figures";
@@ -142,10 +142,10 @@ pub fn text(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{FIGURES, Figure, Look};
-    use crate::base::id::NodeId;
-    use crate::base::limits::LOG_FIELDS_MAX;
-    use crate::proto::diagnostics::logline::stamp::Stamp;
-    use crate::proto::diagnostics::logline::{Record, head};
+    use crate::diagnostics::logline::stamp::Stamp;
+    use crate::diagnostics::logline::{Record, head};
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::LOG_FIELDS_MAX;
 
     #[test]
     fn a_look_is_a_line_and_a_line_a_look() {

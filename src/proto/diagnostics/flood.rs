@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND, LOG_SITE_TELL_MS};
+use ringfort_base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND, LOG_SITE_TELL_MS};
 
 /// A thousandth of a line.
 const LINE: u64 = 1000;
@@ -85,7 +85,7 @@ impl<P: Ord + Copy> Flood<P> {
 #[cfg(test)]
 mod tests {
     use super::{Flood, Verdict};
-    use crate::base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND};
+    use ringfort_base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND};
 
     #[test]
     fn a_place_gets_its_burst_then_its_rate_and_what_is_dropped_is_told_once() {

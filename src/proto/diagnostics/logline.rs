@@ -14,8 +14,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     BOOK_LINE_BYTES_MAX, LOG_FIELD_BYTES_MAX, LOG_FIELDS_MAX, LOG_MESSAGE_BYTES_MAX, LOG_TARGET_BYTES_MAX,
 };
 

@@ -1,7 +1,7 @@
 //! Older releases quoted a refused request in the alarm `requests_refused`, so a value or a token may be in the timelines and
 //! crash reports that they stored, and in the alarms that they send. Every reader of those removes the quote.
 
-use crate::base::time;
+use ringfort_base::time;
 
 /// Removes the quote and all that follows it. The end of a quote cannot be found safely: the device chose the text, and a long
 /// one was stored without its end.

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::flight::cut;
-use crate::base::limits::{RESCUE_AFTER_ENDS, RESCUE_REASON_BYTES_MAX, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
-use crate::proto::diagnostics::crash::Kind;
+use crate::diagnostics::crash::Kind;
+use ringfort_base::flight::cut;
+use ringfort_base::limits::{RESCUE_AFTER_ENDS, RESCUE_REASON_BYTES_MAX, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
 
 /// The first restart is quick; each further one in a row waits longer, up to five seconds.
 const BACKOFF: [Duration; 5] = [
@@ -257,8 +257,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{Cause, LastEnd, Lives, Next, RescueHandover, pause};
-    use crate::base::limits::{RESCUE_AFTER_ENDS, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
-    use crate::proto::diagnostics::crash::Kind;
+    use crate::diagnostics::crash::Kind;
+    use ringfort_base::limits::{RESCUE_AFTER_ENDS, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
 
     const SHORT: Duration = Duration::from_millis(29_999);
 

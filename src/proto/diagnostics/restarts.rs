@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
-use crate::base::time;
+use ringfort_base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
+use ringfort_base::time;
 
 /// What to do with a part that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +47,8 @@ mod tests {
     use std::time::Duration;
 
     use super::{Restarts, Verdict};
-    use crate::base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
-    use crate::base::time;
+    use ringfort_base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
+    use ringfort_base::time;
 
     #[test]
     fn one_failure_is_mended_at_once_and_many_in_a_while_by_whoever_is_above() {

@@ -4,8 +4,8 @@
 
 use serde::Serialize;
 
-use crate::proto::control::State;
-use crate::proto::control::update::Update;
+use crate::control::State;
+use crate::control::update::Update;
 
 mod pieces;
 

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::crash::UNNOTED;
-use crate::proto::diagnostics::event::Kind;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Level, Record, text};
+use crate::diagnostics::alarm::code::Code;
+use crate::diagnostics::crash::UNNOTED;
+use crate::diagnostics::event::Kind;
+use crate::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::logline::{Level, Record, text};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
 
 #[cfg(test)]
 mod tests;

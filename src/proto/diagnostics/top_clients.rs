@@ -5,8 +5,8 @@ use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::base::limits::{ASKERS_KEPT, ASKERS_STEP, ASKERS_WINDOW};
-use crate::base::time::millis;
+use ringfort_base::limits::{ASKERS_KEPT, ASKERS_STEP, ASKERS_WINDOW};
+use ringfort_base::time::millis;
 
 /// Somebody who asks: from there, by that name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,7 +87,7 @@ impl ClientCounts {
 #[cfg(test)]
 mod tests {
     use super::{Client, ClientCounts};
-    use crate::base::limits::ASKERS_KEPT;
+    use ringfort_base::limits::ASKERS_KEPT;
 
     fn asker(number: u32) -> Client {
         Client { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }

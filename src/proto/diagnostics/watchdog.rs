@@ -1,9 +1,9 @@
 //! The watchdog detects a hung process: its heartbeat continues while its runtime makes no progress. A process without
 //! a heartbeat is stopped or starved. The watchdog leaves it alone, because killing it would turn slow into dead.
 
-use crate::base::flight::Beats;
-use crate::base::limits::{RUNTIME_SILENCE_MAX, WATCH_GAP};
-use crate::base::time::millis;
+use ringfort_base::flight::Beats;
+use ringfort_base::limits::{RUNTIME_SILENCE_MAX, WATCH_GAP};
+use ringfort_base::time::millis;
 
 /// What is remembered between two looks.
 #[derive(Debug, Clone, Default)]
@@ -33,7 +33,7 @@ impl Watchdog {
 #[cfg(test)]
 mod tests {
     use super::Watchdog;
-    use crate::base::flight::Beats;
+    use ringfort_base::flight::Beats;
 
     /// Looks every 250 ms with so many beats in between; the look that ended it.
     fn first_bite(looks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {

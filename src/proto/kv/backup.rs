@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::base::time::millis;
+use ringfort_base::time::millis;
 
 /// What the names of all files end with.
 const ENDING: &str = ".backup.gz";

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::base::limits::{REPLICAS_MAX, TTL_MS_MAX};
+use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 
 /// How concurrent writes of one key are settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::base::id::{Incarnation, NodeId};
+use ringfort_base::id::{Incarnation, NodeId};
 
 pub mod token;
 

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 /// How long an owner may take to say that it has received a forward: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
@@ -137,7 +137,7 @@ impl Forward {
 #[cfg(test)]
 mod tests {
     use super::{Effect, Forward, Input, RECEIVED_MS};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

@@ -6,9 +6,9 @@
 
 use smallvec::SmallVec;
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
-use crate::proto::cluster::ring;
+use crate::cluster::ring;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 
 /// A key: 1 to 1024 bytes of any value. Never a path, never interpreted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -151,7 +151,7 @@ impl IndexKey {
 #[cfg(test)]
 mod tests {
     use super::{IndexKey, Key, KeyError, check_bucket_name};
-    use crate::base::id::BucketId;
+    use ringfort_base::id::BucketId;
 
     #[test]
     fn a_key_is_any_bytes_within_its_length() {

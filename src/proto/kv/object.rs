@@ -8,13 +8,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::{Blob, DecodeError};
-use crate::base::id::OpId;
-use crate::base::limits::{CONTENT_TYPE_BYTES_MAX, KEYED_OP_TTL};
-use crate::base::{checksum, codec, time};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Actor, Context, Dot};
-use crate::proto::kv::key::IndexKey;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Actor, Context, Dot};
+use crate::kv::key::IndexKey;
+use ringfort_base::codec::{Blob, DecodeError};
+use ringfort_base::id::OpId;
+use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEYED_OP_TTL};
+use ringfort_base::{checksum, codec, time};
 
 pub mod apply;
 pub mod coding;

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 pub mod fanout;
 pub mod read;

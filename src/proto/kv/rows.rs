@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Context, Dot};
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::{Content, Object, merge};
-use crate::proto::kv::quorum::Quorum;
-use crate::proto::message::Sealed;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Context, Dot};
+use crate::kv::key::{IndexKey, Key};
+use crate::kv::object::{Content, Object, merge};
+use crate::kv::quorum::Quorum;
+use crate::message::Sealed;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;

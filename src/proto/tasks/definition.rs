@@ -4,10 +4,10 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{TASK_DURATION_MS, TASK_INTERVAL_MS, TASK_TEXT_BYTES_MAX, TASK_TRIES_MAX};
-use crate::base::time;
-use crate::proto::tasks::TaskError;
-use crate::proto::tasks::schedule::Schedule;
+use crate::tasks::TaskError;
+use crate::tasks::schedule::Schedule;
+use ringfort_base::limits::{TASK_DURATION_MS, TASK_INTERVAL_MS, TASK_TEXT_BYTES_MAX, TASK_TRIES_MAX};
+use ringfort_base::time;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {

@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec;
-use crate::base::limits::{LEDGER_ROWS_KEPT, LEDGER_ROWS_WAITING_MAX, TASK_TEXT_BYTES_MAX};
-use crate::proto::tasks::program::Holder;
-use crate::proto::tasks::schedule::Ticks;
+use crate::tasks::program::Holder;
+use crate::tasks::schedule::Ticks;
+use ringfort_base::codec;
+use ringfort_base::limits::{LEDGER_ROWS_KEPT, LEDGER_ROWS_WAITING_MAX, TASK_TEXT_BYTES_MAX};
 
 /// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
 pub const BUCKET: &str = "~runs";

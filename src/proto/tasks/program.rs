@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{NODE_PATIENCE_MS, PATIENCE_MS, PROGRAM_LISTED_MS, PROGRAM_NAME_BYTES_MAX, PROGRAMS_MAX};
-use crate::proto::tasks::TaskError;
+use crate::tasks::TaskError;
+use ringfort_base::limits::{NODE_PATIENCE_MS, PATIENCE_MS, PROGRAM_LISTED_MS, PROGRAM_NAME_BYTES_MAX, PROGRAMS_MAX};
 
 /// One process of a program. Its text has all three fields, so it stays good at any node and under any leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

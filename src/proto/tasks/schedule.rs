@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::TICKS_PER_ROW_MAX;
-use crate::base::time;
-use crate::proto::tasks::TaskError;
+use crate::tasks::TaskError;
+use ringfort_base::limits::TICKS_PER_ROW_MAX;
+use ringfort_base::time;
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

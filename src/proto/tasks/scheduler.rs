@@ -11,17 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{
+use crate::mutant::Mutant;
+use crate::tasks::TaskError;
+use crate::tasks::definition::{On, Overlap};
+use crate::tasks::ledger::{End, Outcome, Try};
+use crate::tasks::program::{Holder, Life, Program, Programs};
+use crate::tasks::schedule::Ticks;
+use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
+use ringfort_base::limits::{
     LEADER_GAP_MS_MAX, PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TASK_STARTS_PER_S_MAX,
 };
-use crate::base::time;
-use crate::proto::mutant::Mutant;
-use crate::proto::tasks::TaskError;
-use crate::proto::tasks::definition::{On, Overlap};
-use crate::proto::tasks::ledger::{End, Outcome, Try};
-use crate::proto::tasks::program::{Holder, Life, Program, Programs};
-use crate::proto::tasks::schedule::Ticks;
-use crate::proto::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
+use ringfort_base::time;
 
 /// What nodes ask the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

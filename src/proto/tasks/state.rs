@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX};
-use crate::base::shared::Shared;
-use crate::proto::control::Applied;
-use crate::proto::kv::key;
-use crate::proto::mutant::Mutant;
-use crate::proto::tasks::TaskError;
-use crate::proto::tasks::definition::{Definition, On};
-use crate::proto::tasks::ledger::{End, Outcome, Row, Rows, Try};
-use crate::proto::tasks::program::{Holder, Life};
-use crate::proto::tasks::schedule::{Schedule, Ticks, tick_text};
+use crate::control::Applied;
+use crate::kv::key;
+use crate::mutant::Mutant;
+use crate::tasks::TaskError;
+use crate::tasks::definition::{Definition, On};
+use crate::tasks::ledger::{End, Outcome, Row, Rows, Try};
+use crate::tasks::program::{Holder, Life};
+use crate::tasks::schedule::{Schedule, Ticks, tick_text};
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX};
+use ringfort_base::shared::Shared;
 
 /// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand years.
 pub const FENCE_JUMP: u64 = 1 << 32;

@@ -1,4 +1,4 @@
-//! The failures of tasks one by one, and their stored bytes. The simulator mixes them (`tests/it/sim/tasks.rs`).
+//! The failures of tasks one by one, and their stored bytes. The simulator mixes them (`tests/sim/tasks.rs`).
 
 use serde_json::{Value, json};
 
@@ -9,10 +9,10 @@ use super::program::{Holder, Life, Program};
 use super::schedule::Ticks;
 use super::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
 use super::state::{Change, Decision, FENCE_JUMP, Leader, Task, TaskCommand, Tasks};
-use crate::base::codec;
-use crate::base::id::NodeId;
-use crate::proto::control::layout::tests::grown;
-use crate::proto::control::{Command, Refused, State};
+use crate::control::layout::tests::grown;
+use crate::control::{Command, Refused, State};
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
 
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 1440 * MINUTE;

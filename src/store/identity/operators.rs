@@ -8,12 +8,12 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::file;
-use crate::base::file::Privacy;
-use crate::base::limits::{NAME_BYTES_MAX, OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
-use crate::proto::access::scope::Scope;
-use crate::store::data_dir;
-use crate::store::identity::IdentityError;
+use crate::data_dir;
+use crate::identity::IdentityError;
+use ringfort_base::file;
+use ringfort_base::file::Privacy;
+use ringfort_base::limits::{NAME_BYTES_MAX, OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
+use ringfort_proto::access::scope::Scope;
 
 const FILE: &str = "operators";
 /// Of this layout.
@@ -90,8 +90,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::{FILE, Operator, Operators, read, write};
-    use crate::base::limits::{OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
-    use crate::proto::access::scope::Scope;
+    use ringfort_base::limits::{OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
+    use ringfort_proto::access::scope::Scope;
 
     fn ann() -> Operators {
         let operator = Operator { scopes: vec![Scope::Operate], password_hash: "$argon2id$x".to_owned() };

@@ -8,12 +8,12 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsag
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::base::file::Privacy;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::redact::Redacted;
-use crate::proto::access::certificate;
-use crate::store::identity::{AUTHORITY_FILE, Identity, IdentityError};
-use crate::store::{data_dir, identity};
+use crate::identity::{AUTHORITY_FILE, Identity, IdentityError};
+use crate::{data_dir, identity};
+use ringfort_base::file::Privacy;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::redact::Redacted;
+use ringfort_proto::access::certificate;
 
 pub(super) const CERTIFICATE_FILE: &str = "node.pem";
 pub(super) const KEY_FILE: &str = "node.key";
@@ -79,11 +79,11 @@ mod tests {
     use rustls::pki_types::pem::PemObject;
 
     use super::{CERTIFICATE_FILE, issue, read};
-    use crate::base::id::NodeId;
-    use crate::proto::access::certificate;
-    use crate::store::identity;
+    use crate::identity;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::access::certificate;
 
-    fn named(pem: &str) -> Option<(crate::base::id::ClusterId, NodeId)> {
+    fn named(pem: &str) -> Option<(ringfort_base::id::ClusterId, NodeId)> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         certificate::peer(&certificate::read(&der).unwrap())
     }

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::store::data_dir;
-use crate::store::identity::AUTHORITY_KEY_FILE;
+use crate::data_dir;
+use crate::identity::AUTHORITY_KEY_FILE;
 
 const FILE: &str = "removed";
 

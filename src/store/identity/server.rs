@@ -9,12 +9,12 @@ use std::{fs, io};
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType};
 
-use crate::base::file;
-use crate::base::file::Privacy;
-use crate::base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_BACKDATE, SERVER_CERTIFICATE_VALID};
-use crate::proto::access::certificate;
-use crate::store::identity::{AUTHORITY_FILE, Identity, IdentityError};
-use crate::store::{data_dir, identity};
+use crate::identity::{AUTHORITY_FILE, Identity, IdentityError};
+use crate::{data_dir, identity};
+use ringfort_base::file;
+use ringfort_base::file::Privacy;
+use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_BACKDATE, SERVER_CERTIFICATE_VALID};
+use ringfort_proto::access::certificate;
 
 const SERVER_FILE: &str = "server.pem";
 

@@ -10,11 +10,11 @@ use std::{io, thread};
 use lsm_tree::Table;
 use parking_lot::{Condvar, Mutex};
 
-use crate::base::time;
-use crate::store::index::IndexError;
-use crate::store::index::fjall::from_lsm;
-use crate::store::index::levels::{Levels, Outcome, bytes_of};
-use crate::store::index::reclaim::Pass;
+use crate::index::IndexError;
+use crate::index::fjall::from_lsm;
+use crate::index::levels::{Levels, Outcome, bytes_of};
+use crate::index::reclaim::Pass;
+use ringfort_base::time;
 
 /// A pass waits this long after its cause, because more removals often follow.
 const PASS_DELAY: Duration = Duration::from_secs(1);

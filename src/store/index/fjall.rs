@@ -20,12 +20,12 @@ use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions};
 use lsm_tree::compaction::Factory;
 use parking_lot::{Condvar, Mutex};
 
-use crate::base::limits::{INDEX_CACHE_BYTES, INDEX_MEMTABLE_BYTES};
-use crate::base::time;
-use crate::store::index::compactor::Compactor;
-use crate::store::index::guard::Guard;
-use crate::store::index::levels::Levels;
-use crate::store::index::{Change, Index, IndexError, Visit, voice};
+use crate::index::compactor::Compactor;
+use crate::index::guard::Guard;
+use crate::index::levels::Levels;
+use crate::index::{Change, Index, IndexError, Visit, voice};
+use ringfort_base::limits::{INDEX_CACHE_BYTES, INDEX_MEMTABLE_BYTES};
+use ringfort_base::time;
 
 /// The one keyspace.
 const KEYSPACE: &str = "objects";
@@ -307,9 +307,9 @@ mod tests {
     use fjall::AbstractTree;
 
     use super::FjallIndex;
-    use crate::base::limits::INDEX_MEMTABLE_BYTES;
-    use crate::base::time;
-    use crate::store::index::{Change, Index};
+    use crate::index::{Change, Index};
+    use ringfort_base::limits::INDEX_MEMTABLE_BYTES;
+    use ringfort_base::time;
 
     fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut found = Vec::new();

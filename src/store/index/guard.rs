@@ -11,7 +11,7 @@ use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{InternalValue, SeqNo, Table};
 use parking_lot::Mutex;
 
-use crate::store::space;
+use crate::space;
 
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;

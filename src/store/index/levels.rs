@@ -8,9 +8,9 @@ use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDo
 use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, Result, SeqNo, Table, TableId};
 
-use crate::store::index::fjall::{CURRENT, UNORDERED_MAX};
-use crate::store::index::guard;
-use crate::store::index::guard::Guard;
+use crate::index::fjall::{CURRENT, UNORDERED_MAX};
+use crate::index::guard;
+use crate::index::guard::Guard;
 
 /// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
 const LAST: u8 = 6;

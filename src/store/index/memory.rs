@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use parking_lot::RwLock;
 
-use crate::store::index::{Change, Index, IndexError, Visit};
+use crate::index::{Change, Index, IndexError, Visit};
 
 /// A sorted map in memory.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use lsm_tree::{Result, Table, TableId};
 
-use crate::store::index::guard;
-use crate::store::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
+use crate::index::guard;
+use crate::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
 
 #[cfg(test)]
 mod tests;

@@ -18,10 +18,10 @@ use fjall::{AbstractTree, SeqNo};
 use lsm_tree::SequenceNumberCounter;
 use serde::{Deserialize, Serialize};
 
-use crate::base::{codec, time};
-use crate::store::data_dir;
-use crate::store::index::fjall::FjallIndex;
-use crate::store::index::{Change, Index, IndexError, fjall as engine};
+use crate::data_dir;
+use crate::index::fjall::FjallIndex;
+use crate::index::{Change, Index, IndexError, fjall as engine};
+use ringfort_base::{codec, time};
 
 const DB: &str = "db";
 const REBUILD_DIR: &str = "db.rebuild";

@@ -11,9 +11,9 @@
 //! ```
 //! The tag is random per journal: bytes of another journal in reused blocks do not fit.
 
-use crate::base::checksum;
-use crate::base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
-use crate::store::journal::Position;
+use crate::journal::Position;
+use ringfort_base::checksum;
+use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
 
 /// Bytes of a segment's header.
 pub const SEGMENT_HEADER_BYTES: usize = 64;

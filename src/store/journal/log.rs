@@ -4,10 +4,10 @@ use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use crate::store::disk;
-use crate::store::disk::{Disk, DiskFile};
-use crate::store::journal::superblock::Superblock;
-use crate::store::journal::{JournalError, Position, Sizes, format, superblock};
+use crate::disk;
+use crate::disk::{Disk, DiskFile};
+use crate::journal::superblock::Superblock;
+use crate::journal::{JournalError, Position, Sizes, format, superblock};
 
 /// A preallocated segment.
 #[derive(Debug)]

@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::store::disk;
-use crate::store::disk::{Disk, DiskFile};
-use crate::store::journal::log::{Log, Owed, Segment};
-use crate::store::journal::superblock::Superblock;
-use crate::store::journal::{Cut, JournalError, Position, Report, Sizes, format, log, superblock};
+use crate::disk;
+use crate::disk::{Disk, DiskFile};
+use crate::journal::log::{Log, Owed, Segment};
+use crate::journal::superblock::Superblock;
+use crate::journal::{Cut, JournalError, Position, Report, Sizes, format, log, superblock};
+use ringfort_base::id::{ClusterId, NodeId};
 
 /// What a new journal is told when there is none yet.
 #[derive(Debug, Clone, Copy)]
@@ -135,7 +135,7 @@ fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -
     }
     let no_space = |source| JournalError::NoSpace { source };
     let current = log::prepare(&*disk, birth.tag, 1, sizes.first_segment).map_err(no_space)?;
-    let chain = crate::base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
+    let chain = ringfort_base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
     let start = Position { segment: 1, offset: format::SEGMENT_HEADER_BYTES as u64, group: 1, chain };
     let superblock = Superblock {
         sequence: 1,

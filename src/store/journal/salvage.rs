@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::store::disk;
-use crate::store::disk::{Disk, DiskFile};
-use crate::store::journal::superblock::Superblock;
-use crate::store::journal::{JournalError, format, recovery, superblock};
+use crate::disk;
+use crate::disk::{Disk, DiskFile};
+use crate::journal::superblock::Superblock;
+use crate::journal::{JournalError, format, recovery, superblock};
 
 /// What was found.
 #[derive(Debug)]

@@ -8,11 +8,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::checksum;
-use crate::base::id::{ClusterId, NodeId};
-use crate::store::disk;
-use crate::store::disk::{Disk, DiskFile};
-use crate::store::journal::{JournalError, Position, log};
+use crate::disk;
+use crate::disk::{Disk, DiskFile};
+use crate::journal::{JournalError, Position, log};
+use ringfort_base::checksum;
+use ringfort_base::id::{ClusterId, NodeId};
 
 /// The file's name.
 pub const NAME: &str = "superblock";

@@ -8,11 +8,11 @@ mod memory_disk;
 
 use std::sync::Arc;
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::store::journal::log::Log;
-use crate::store::journal::recovery::Birth;
-use crate::store::journal::tests::memory_disk::MemoryDisk;
-use crate::store::journal::{JournalError, Report, Sizes, recovery, writer};
+use crate::journal::log::Log;
+use crate::journal::recovery::Birth;
+use crate::journal::tests::memory_disk::MemoryDisk;
+use crate::journal::{JournalError, Report, Sizes, recovery, writer};
+use ringfort_base::id::{ClusterId, NodeId};
 
 /// The tag of every journal here unless a test wants another.
 const TAG: u64 = 0x7461_6773;

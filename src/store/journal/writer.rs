@@ -14,15 +14,15 @@ use std::{io, panic, thread};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::base::limits::{
+use crate::disk::Disk;
+use crate::journal::log::{Log, Segment};
+use crate::journal::needed::Needed;
+use crate::journal::{JournalError, Position, format, log};
+use ringfort_base::limits::{
     GROUP_BYTES_MAX, GROUP_GATHER_MAX, JOURNAL_MARK_IDLE, JOURNAL_QUEUE_BYTES_MAX, MERGED_BYTES_MAX,
 };
-use crate::base::time;
-use crate::proto::diagnostics::alarm::judge::{SYNC_BUCKETS, sync_bucket};
-use crate::store::disk::Disk;
-use crate::store::journal::log::{Log, Segment};
-use crate::store::journal::needed::Needed;
-use crate::store::journal::{JournalError, Position, format, log};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::judge::{SYNC_BUCKETS, sync_bucket};
 
 /// A record's place in the order of all records since this open, from 1.
 pub type Sequence = u64;

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use crate::base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX, BOOK_PAGE_BYTES_MAX, BOOK_PAGE_LINES_MAX};
-use crate::base::time;
-use crate::store::disk::{DiskFile, read_exact_at};
-use crate::store::logbook::block::Block;
-use crate::store::logbook::{Mark, ReadMark, block, index_path, log_path};
+use crate::disk::{DiskFile, read_exact_at};
+use crate::logbook::block::Block;
+use crate::logbook::{Mark, ReadMark, block, index_path, log_path};
+use ringfort_base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX, BOOK_PAGE_BYTES_MAX, BOOK_PAGE_LINES_MAX};
+use ringfort_base::time;
 
 /// Who reads a book.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::read::{Everything, LineFilter, Page, ReadFrom, Reader, Want};
 use super::{Bounds, Mark, Writer, read};
-use crate::base::time;
+use ringfort_base::time;
 
 const BOUNDS: Bounds = Bounds { segment_bytes: 256 * 1024, total_bytes: 1024 * 1024 };
 

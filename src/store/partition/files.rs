@@ -1,14 +1,14 @@
-//! Which files a store needs at its next open. What became of them under a running node: [`crate::store::roots::Taken`].
+//! Which files a store needs at its next open. What became of them under a running node: [`crate::roots::Taken`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use crate::store::disk::Disk;
-use crate::store::index::Index;
-use crate::store::journal::{format, superblock};
-use crate::store::marks;
-use crate::store::partition::Store;
+use crate::disk::Disk;
+use crate::index::Index;
+use crate::journal::{format, superblock};
+use crate::marks;
+use crate::partition::Store;
 
 /// Paths, by what goes with them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

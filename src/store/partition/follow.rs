@@ -11,17 +11,19 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::allocator;
-use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::{CHECKPOINT_BYTES, CHECKPOINT_IDLE, INDEX_BATCH_BYTES, INDEX_BATCH_DELAY, INDEX_STALL_EXIT};
-use crate::base::time;
-use crate::proto::kv::key::IndexKey;
-use crate::store::index::{Change, Index, IndexError};
-use crate::store::journal::writer::Sequence;
-use crate::store::journal::{Position, writer};
-use crate::store::partition::record::Record;
-use crate::store::partition::scan::end_of_bucket;
-use crate::store::partition::{Shared, record};
+use crate::index::{Change, Index, IndexError};
+use crate::journal::writer::Sequence;
+use crate::journal::{Position, writer};
+use crate::partition::record::Record;
+use crate::partition::scan::end_of_bucket;
+use crate::partition::{Shared, record};
+use ringfort_base::allocator;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{
+    CHECKPOINT_BYTES, CHECKPOINT_IDLE, INDEX_BATCH_BYTES, INDEX_BATCH_DELAY, INDEX_STALL_EXIT,
+};
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
 
 /// Removals free space only once they are in tables. A trickle of writes would keep them in memory for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);

@@ -7,22 +7,22 @@ use std::thread;
 
 use parking_lot::RwLock;
 
-use crate::base::id::{ClusterId, Incarnation, NodeId};
-use crate::base::limits::{FIRST_SEGMENT_BYTES, SEGMENT_BYTES};
-use crate::base::rng;
-use crate::proto::kv::causal::Actor;
-use crate::proto::kv::key::IndexKey;
-use crate::store::damage::Damage;
-use crate::store::disk::{Disk, FsDisk};
-use crate::store::index::fjall::FjallIndex;
-use crate::store::index::salvage::Unreadable;
-use crate::store::index::{Change, Index, IndexError, salvage};
-use crate::store::journal::log::Log;
-use crate::store::journal::writer::{Journal, OnPoison};
-use crate::store::journal::{JournalError, Position, Report, Sizes, recovery};
-use crate::store::partition::follow::{Follower, IndexWriter, Progress};
-use crate::store::partition::record::Record;
-use crate::store::partition::{Shared, Store, empty_partitions, record};
+use crate::damage::Damage;
+use crate::disk::{Disk, FsDisk};
+use crate::index::fjall::FjallIndex;
+use crate::index::salvage::Unreadable;
+use crate::index::{Change, Index, IndexError, salvage};
+use crate::journal::log::Log;
+use crate::journal::writer::{Journal, OnPoison};
+use crate::journal::{JournalError, Position, Report, Sizes, recovery};
+use crate::partition::follow::{Follower, IndexWriter, Progress};
+use crate::partition::record::Record;
+use crate::partition::{Shared, Store, empty_partitions, record};
+use ringfort_base::id::{ClusterId, Incarnation, NodeId};
+use ringfort_base::limits::{FIRST_SEGMENT_BYTES, SEGMENT_BYTES};
+use ringfort_base::rng;
+use ringfort_proto::kv::causal::Actor;
+use ringfort_proto::kv::key::IndexKey;
 
 /// Sizes of a node's journal.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };

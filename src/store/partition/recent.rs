@@ -6,9 +6,9 @@ use std::sync::Arc;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use crate::base::limits::{PARTITIONS, RECENT_BYTES};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
+use ringfort_base::limits::{PARTITIONS, RECENT_BYTES};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
 
 #[derive(Clone)]
 struct Size;

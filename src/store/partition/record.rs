@@ -7,9 +7,9 @@
 //! removal     = 4 · place: this node has no business with the place any more; a deletion by a client is an object
 //! ```
 
-use crate::base::id::Incarnation;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
+use ringfort_base::id::Incarnation;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
 
 const OBJECT: u8 = 1;
 const INCARNATION: u8 = 2;

@@ -2,13 +2,13 @@
 
 use std::ops::{Bound, ControlFlow, Range};
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::KEY_BYTES_MAX;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
-use crate::store::disk::Disk;
-use crate::store::index::{Index, IndexError, Visit};
-use crate::store::partition::{Store, StoreError};
+use crate::disk::Disk;
+use crate::index::{Index, IndexError, Visit};
+use crate::partition::{Store, StoreError};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::KEY_BYTES_MAX;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Visits the objects of one partition's bucket in key order, from a key on, all that were durable and in the

@@ -7,21 +7,21 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
-use crate::base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
-use crate::base::time;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Actor, Dot};
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::{Content, Object, Sibling, Stamp, merge};
-use crate::store::disk::{Disk, DiskFile, FsDisk};
-use crate::store::index::memory::MemoryIndex;
-use crate::store::index::salvage::Unreadable;
-use crate::store::index::{Change, Index};
-use crate::store::journal::Sizes;
-use crate::store::partition::open::{Owner, SIZES};
-use crate::store::partition::{Decision, Next, Pending, Store, StoreError, open};
+use crate::disk::{Disk, DiskFile, FsDisk};
+use crate::index::memory::MemoryIndex;
+use crate::index::salvage::Unreadable;
+use crate::index::{Change, Index};
+use crate::journal::Sizes;
+use crate::partition::open::{Owner, SIZES};
+use crate::partition::{Decision, Next, Pending, Store, StoreError, open};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
+use ringfort_base::limits::{OPERATION_BUDGET, RECORD_BYTES_MAX, REPLICAS_MAX};
+use ringfort_base::time;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Actor, Dot};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp, merge};
 
 /// Open at first; closed, every sync waits; full, no new file finds room.
 #[derive(Default)]

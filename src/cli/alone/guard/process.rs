@@ -12,15 +12,15 @@ use rustix::process::{Pid, Signal};
 use tokio::signal::unix;
 use tokio::time::sleep;
 
-use crate::base::limits::TASK_POLL;
-use crate::base::time;
-use crate::cli::alone::guard::{Channel, Event, GUARD, Order, ROLE, copy};
-use crate::cli::alone::{AloneArguments, Signals, descendants};
-use crate::cli::output;
-use crate::node::diagnostics::supervisor;
+use crate::alone::guard::{Channel, Event, GUARD, Order, ROLE, copy};
+use crate::alone::{AloneArguments, Signals, descendants};
+use crate::output;
+use ringfort_base::limits::TASK_POLL;
+use ringfort_base::time;
+use ringfort_node::diagnostics::supervisor;
 
 /// Does the work of a copy and returns its exit status; none in the process that the user started.
-pub(in crate::cli::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
+pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {
     let Ok(role) = std::env::var(ROLE) else { return Ok(None) };
     if role == GUARD {
         let guarded = guard(&arguments.name).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Tally, Trouble, Verdict};
-use crate::cli::load::plan::Operation;
+use crate::load::plan::Operation;
 
 fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
     let mut tally = Tally::new().map_err(|failure| failure.message).unwrap();

@@ -1,9 +1,9 @@
 //! What the page says first.
 
 use super::{light, sentence, why};
-use crate::base::id::NodeId;
-use crate::node::cluster::repair::nodes::NodeConvergence;
-use crate::proto::diagnostics::agree::{Part, Verdict};
+use ringfort_base::id::NodeId;
+use ringfort_node::cluster::repair::nodes::NodeConvergence;
+use ringfort_proto::diagnostics::agree::{Part, Verdict};
 
 fn row(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());

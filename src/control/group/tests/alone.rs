@@ -6,17 +6,17 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{fs, thread};
 
-use crate::base::id::NodeId;
-use crate::control::consensus::{Consensus, Proposal};
-use crate::control::group::tests::{begin, birth, put};
-use crate::control::group::{Birth, Group};
-use crate::control::lane::Nobody;
-use crate::control::{recover, snapshot};
-use crate::proto::access::audit::{By, Via};
-use crate::proto::access::rights::Rights;
-use crate::proto::access::scope::Scope;
-use crate::proto::control::recovery::Recovery;
-use crate::proto::control::{Applied, Command, Session, Token, User};
+use crate::consensus::{Consensus, Proposal};
+use crate::group::tests::{begin, birth, put};
+use crate::group::{Birth, Group};
+use crate::lane::Nobody;
+use crate::{recover, snapshot};
+use ringfort_base::id::NodeId;
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::recovery::Recovery;
+use ringfort_proto::control::{Applied, Command, Session, Token, User};
 
 async fn open(dir: &Path) -> Group {
     // Where one is there already, nothing is founded.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::limits::CONTROL_LEASE;
-use crate::base::time;
-use crate::control::consensus::{Consensus, ProposeError};
-use crate::control::group::tests::{Cluster, Net, birth, eventually, is_refusal, names, put};
-use crate::control::group::{Birth, Group, spawn};
-use crate::control::lane::Nobody;
-use crate::control::message::{Request, RequestFrame};
-use crate::control::types::Ballot;
-use crate::proto::control::Applied;
-use crate::store::journal::JournalError;
+use crate::consensus::{Consensus, ProposeError};
+use crate::group::tests::{Cluster, Net, birth, eventually, is_refusal, names, put};
+use crate::group::{Birth, Group, spawn};
+use crate::lane::Nobody;
+use crate::message::{Request, RequestFrame};
+use crate::types::Ballot;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::CONTROL_LEASE;
+use ringfort_base::time;
+use ringfort_proto::control::Applied;
+use ringfort_store::journal::JournalError;
 
 type Outcomes = BTreeMap<String, Result<Applied, ProposeError>>;
 

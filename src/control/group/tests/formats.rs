@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
-use crate::base::codec;
-use crate::base::codec::{Blob, DecodeError};
-use crate::base::id::NodeId;
-use crate::base::limits::{CONTROL_STATE_BYTES_MAX, CONTROL_WORD_BYTES_MAX};
-use crate::control::consensus::Consensus;
-use crate::control::group::tests::{begin, birth};
-use crate::control::group::{Birth, Group};
-use crate::control::lane::Nobody;
-use crate::control::log::record::{Base, Record};
-use crate::control::message::{Proposed, Request, RequestFrame, Response, ResponseFrame};
-use crate::control::snapshot;
-use crate::control::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
-use crate::proto::access::audit::{By, Via};
-use crate::proto::access::rights::Rights;
-use crate::proto::access::scope::Scope;
-use crate::proto::control::{Applied, Command, Refused, Session, State, Token, User};
+use crate::consensus::Consensus;
+use crate::group::tests::{begin, birth};
+use crate::group::{Birth, Group};
+use crate::lane::Nobody;
+use crate::log::record::{Base, Record};
+use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame};
+use crate::snapshot;
+use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
+use ringfort_base::codec;
+use ringfort_base::codec::{Blob, DecodeError};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONTROL_STATE_BYTES_MAX, CONTROL_WORD_BYTES_MAX};
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::{Applied, Command, Refused, Session, State, Token, User};
 
 const ID: Id = Id { term: 3, node: 2, index: 300 };
 const BALLOT: Ballot = Ballot { term: 3, node: 2, committed: true };

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::CONTROL_LEASE;
-use crate::base::time;
-use crate::control::consensus::{Consensus, ProposeError};
-use crate::control::group::Birth;
-use crate::control::group::tests::{Cluster, birth, eventually, names, put};
-use crate::control::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
-use crate::control::recover;
-use crate::proto::access::audit::{By, Via};
-use crate::proto::control::members::{Announcement, Change};
-use crate::proto::control::recovery::Recovery;
-use crate::proto::control::{Applied, Command, Refused};
+use crate::consensus::{Consensus, ProposeError};
+use crate::group::Birth;
+use crate::group::tests::{Cluster, birth, eventually, names, put};
+use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
+use crate::recover;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::CONTROL_LEASE;
+use ringfort_base::time;
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::control::members::{Announcement, Change};
+use ringfort_proto::control::recovery::Recovery;
+use ringfort_proto::control::{Applied, Command, Refused};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all() {
@@ -57,7 +57,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
 }
 
 fn bad_name() -> ProposeError {
-    let error = crate::proto::kv::key::check_bucket_name("by a learner").unwrap_err();
+    let error = ringfort_proto::kv::key::check_bucket_name("by a learner").unwrap_err();
     ProposeError::Refused(Refused::BadName(error.to_string()))
 }
 

@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::control::consensus::Consensus;
-use crate::control::group::tests::{Cluster, eventually, names, put};
-use crate::control::group::{Birth, Group};
-use crate::control::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
-use crate::control::types::Ballot;
-use crate::proto::cluster::durability::VoteGuard;
+use crate::consensus::Consensus;
+use crate::group::tests::{Cluster, eventually, names, put};
+use crate::group::{Birth, Group};
+use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
+use crate::types::Ballot;
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::durability::VoteGuard;
 
 const WITHIN: Duration = Duration::from_secs(2);
 

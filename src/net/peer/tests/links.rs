@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::{Authority, Node, PATIENCE, eventually, pair};
-use crate::net::peer::count::Count;
-use crate::net::peer::twins::{DuplicateNode, Met};
-use crate::net::peer::{CallError, LaneState, NotSent, Settings};
-use crate::net::wire::Lane;
-use crate::net::wire::hello::Life;
+use crate::peer::count::Count;
+use crate::peer::twins::{DuplicateNode, Met};
+use crate::peer::{CallError, LaneState, NotSent, Settings};
+use crate::wire::Lane;
+use crate::wire::hello::Life;
 
 #[tokio::test]
 async fn a_peer_that_starts_again_on_its_port_is_found_again() {
@@ -140,7 +140,7 @@ async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
     let before = one.peers.links()[0].last_heard.unwrap();
     // More signs of life than fit before silence would end it.
-    let enough = before + crate::base::limits::PEER_SILENCE_MAX + crate::base::limits::PEER_PING_EVERY;
+    let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + ringfort_base::limits::PEER_PING_EVERY;
     eventually("it is heard of", || one.peers.links()[0].last_heard.unwrap() > enough).await;
     assert_eq!((one.count(Count::Connected), one.count(Count::FellSilent)), (4, 0));
     assert_eq!((two.count(Count::Connected), two.count(Count::FellSilent)), (4, 0));
@@ -159,7 +159,7 @@ async fn a_stop_answers_what_it_was_asked() {
     });
     assert_eq!(answer.unwrap(), b"tiaw");
     assert_eq!(two.peers.send(one.id, Lane::Gossip, b""), Err(NotSent::Closed));
-    assert!(!two.peers.know(crate::base::id::NodeId(5), Vec::new()));
+    assert!(!two.peers.know(ringfort_base::id::NodeId(5), Vec::new()));
     assert!(tokio::net::TcpStream::connect(two.peers.address()).await.is_err());
 }
 

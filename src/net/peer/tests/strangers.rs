@@ -15,18 +15,18 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{Authority, Node, PATIENCE, eventually, pair};
-use crate::base::id::NodeId;
-use crate::base::limits::{ARRIVALS_MAX, GUEST_FRAME_BYTES_MAX, GUESTS_MAX};
-use crate::base::redact::Redacted;
-use crate::net::peer::count::Count;
-use crate::net::peer::guest::AskError;
-use crate::net::peer::twins::DuplicateNode;
-use crate::net::peer::{Settings, guest};
-use crate::net::tls::{PeerIdentity, PeerTls};
-use crate::net::wire;
-use crate::net::wire::decode::Decoder;
-use crate::net::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
-use crate::net::wire::{Frame, Kind, Lane};
+use crate::peer::count::Count;
+use crate::peer::guest::AskError;
+use crate::peer::twins::DuplicateNode;
+use crate::peer::{Settings, guest};
+use crate::tls::{PeerIdentity, PeerTls};
+use crate::wire;
+use crate::wire::decode::Decoder;
+use crate::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
+use crate::wire::{Frame, Kind, Lane};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{ARRIVALS_MAX, GUEST_FRAME_BYTES_MAX, GUESTS_MAX};
+use ringfort_base::redact::Redacted;
 
 /// A caller that believes anybody.
 #[derive(Debug)]

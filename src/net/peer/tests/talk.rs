@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::{PATIENCE, eventually, pair};
-use crate::base::id::NodeId;
-use crate::base::limits::{PEER_CALLS_MAX, PEER_MESSAGE_BYTES_MAX, PEER_QUESTIONS_MAX};
-use crate::net::peer::count::Count;
-use crate::net::peer::{CallError, NotSent};
-use crate::net::wire::{BODY_BYTES_MAX, Lane};
+use crate::peer::count::Count;
+use crate::peer::{CallError, NotSent};
+use crate::wire::{BODY_BYTES_MAX, Lane};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{PEER_CALLS_MAX, PEER_MESSAGE_BYTES_MAX, PEER_QUESTIONS_MAX};
 
 #[tokio::test]
 async fn messages_and_questions_go_both_ways_on_every_lane() {

@@ -1,10 +1,10 @@
 //! The claim code creates the first user. Only the owner of the process and readers of its terminal or journal can see
 //! it. It lives in memory and expires once a user exists.
 
-use crate::base::checksum;
-use crate::base::redact::Redacted;
-use crate::node::error::NodeError;
-use crate::node::{Node, access};
+use crate::error::NodeError;
+use crate::{Node, access};
+use ringfort_base::checksum;
+use ringfort_base::redact::Redacted;
 
 /// What wrong codes count under, which can be no user's name.
 pub(super) const THROTTLED_AS: &str = "<claim>";
@@ -79,7 +79,7 @@ impl Node {
     }
 
     /// There is a user: the code is no longer good, also not when all users are removed again.
-    pub(in crate::node) fn close_claim(&self) {
+    pub(crate) fn close_claim(&self) {
         *self.0.doorman.claim.lock() = None;
     }
 }

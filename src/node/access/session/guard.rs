@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::base::checksum::HmacKey;
-use crate::base::limits::{
+use crate::Node;
+use crate::access::Caller;
+use crate::access::session::{SignInError, claim, link};
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::limits::{
     AUDIT_FAILURES_APART_MAX, AUDIT_FAILURES_EVERY, SIGN_IN_FORGET, SIGN_IN_FREE_PER_ACCOUNT, SIGN_IN_FREE_PER_ADDRESS,
     SIGN_IN_RECORDS_MAX, SIGN_IN_WAIT_FIRST, SIGN_IN_WAIT_PER_ACCOUNT_MAX, SIGN_IN_WAIT_PER_ADDRESS_MAX,
 };
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::access::session::{SignInError, claim, link};
-use crate::proto::access::throttle::{Key, Rule, Throttle};
-use crate::proto::control::Command;
+use ringfort_base::time;
+use ringfort_proto::access::throttle::{Key, Rule, Throttle};
+use ringfort_proto::control::Command;
 
 /// An attempt that was taken.
 pub struct Attempt {
@@ -157,7 +157,7 @@ impl Node {
 
     /// Tells the audit of failures that wait for it. What it does not take, or where nobody waits for it to the end, is
     /// told again in a minute.
-    pub(in crate::node) async fn audit_failures(&self) {
+    pub(crate) async fn audit_failures(&self) {
         let lines = self.0.doorman.guard().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);

@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::base::limits::SIGN_IN_LINKS_MAX;
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec, time};
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::{Node, access};
-use crate::proto::access::maker::Maker;
-use crate::proto::control::{Command, Refused, State};
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::{Node, access};
+use ringfort_base::limits::SIGN_IN_LINKS_MAX;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::control::{Command, Refused, State};
 
 /// What wrong codes count under, which can be no user's name.
 pub(super) const THROTTLED_AS: &str = "<link>";
@@ -83,7 +83,7 @@ impl Node {
         Ok(SignInLink { code: Redacted::new(code), expires_ms })
     }
 
-    pub(in crate::node) fn drop_invalid_links(&self) {
+    pub(crate) fn drop_invalid_links(&self) {
         let mut links = self.0.doorman.links.lock();
         let state = self.state();
         links.0.retain(|_, link| link.is_valid(&state));

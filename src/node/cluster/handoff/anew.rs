@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::node::cluster::handoff::give_up;
-use crate::node::cluster::view::View;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::kv::key::IndexKey;
+use crate::cluster::handoff::give_up;
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::kv::key::IndexKey;
 
 /// Where others have purged what this node knows nothing of, as their floor tells, what it holds goes, once, durably. Not what
 /// nobody else may have: a deleted value may come back where a bucket lets one owner ack alone, but no acked one is given up.

@@ -6,31 +6,31 @@
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{HANDOFF_PAGE_BYTES, HANDOFF_PAGE_OBJECTS};
-use crate::node::cluster::view::View;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
-use crate::proto::message::{Response, Sealed, Why, WireKey};
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_PAGE_BYTES, HANDOFF_PAGE_OBJECTS};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::message::{Response, Sealed, Why, WireKey};
 
 /// What is walked for a page: these buckets of a partition, behind this place.
-pub(in crate::node) struct Walk {
-    pub(in crate::node) partition: PartitionId,
-    pub(in crate::node) buckets: BTreeSet<BucketId>,
-    pub(in crate::node) after: Option<IndexKey>,
+pub(crate) struct Walk {
+    pub(crate) partition: PartitionId,
+    pub(crate) buckets: BTreeSet<BucketId>,
+    pub(crate) after: Option<IndexKey>,
 }
 
 impl Node {
     /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
-    pub(in crate::node) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
+    pub(crate) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.0.cluster.marks.read(|marks| marks.adopted);
         view.assignment(partition).may_give(self.who().node, adopted)
     }
 
     /// A page of the objects that a node is to have, or of their digests.
-    pub(in crate::node) async fn page(
+    pub(crate) async fn page(
         &self,
         view: &View,
         to: NodeId,
@@ -85,7 +85,7 @@ impl Node {
     }
 
     /// Certain objects of a partition.
-    pub(in crate::node) fn these(&self, view: &View, partition: PartitionId, places: &[WireKey]) -> Response {
+    pub(crate) fn these(&self, view: &View, partition: PartitionId, places: &[WireKey]) -> Response {
         if !self.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
@@ -107,7 +107,7 @@ impl Node {
 
 impl Walk {
     /// Visits the objects in order until `visit` breaks; whether it did, so that more are there.
-    pub(in crate::node) fn visit(
+    pub(crate) fn visit(
         &self,
         node: &Node,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,

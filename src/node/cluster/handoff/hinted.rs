@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{ANSWER_BUDGET, HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
-use crate::base::time;
-use crate::node::cluster::hints::Due;
-use crate::node::cluster::view::Lane;
-use crate::node::{Node, worker};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::message::{Request, Response, ResponseFrame, Sealed, Why, WireKey};
+use crate::cluster::hints::Due;
+use crate::cluster::view::Lane;
+use crate::{Node, worker};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{ANSWER_BUDGET, HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, Why, WireKey};
 
 /// After a delivery of which something was not taken: it will hardly be taken a moment later.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// What became of a delivery. In order: the worst of several counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::node) enum Delivery {
+pub(crate) enum Delivery {
     All,
     /// Not all of it was taken, and the node is there: others may be taken.
     Some,
@@ -82,7 +82,7 @@ async fn tell_keys(node: &Node, to: NodeId, places: Vec<IndexKey>) -> (Delivery,
 }
 
 /// Has a node merge what is durable here; with the bytes that were sent.
-pub(in crate::node) async fn send_key(node: &Node, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
+pub(crate) async fn send_key(node: &Node, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
     let view = node.view();
     let Some(known) = view.bucket(place.bucket()) else { return (Delivery::All, 0) };
     if !view.assignment(place.partition()).is_owner(to, known.numbers) {

@@ -7,17 +7,17 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
-use crate::base::time;
-use crate::node::cluster::handoff::anew;
-use crate::node::cluster::view::{Lane, View, now_ms};
-use crate::node::{Node, worker};
-use crate::proto::cluster::handoff::{Effect, Here, PAGE_MS, Pull};
-use crate::proto::cluster::ring::sources::Sources;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
-use crate::store::partition::{Pending, StoreError};
+use crate::cluster::handoff::anew;
+use crate::cluster::view::{Lane, View, now_ms};
+use crate::{Node, worker};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
+use ringfort_base::time;
+use ringfort_proto::cluster::handoff::{Effect, Here, PAGE_MS, Pull};
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
+use ringfort_store::partition::{Pending, StoreError};
 
 /// A partition on its way here.
 pub(super) struct Pulling {
@@ -89,14 +89,14 @@ impl Read {
 }
 
 /// Brings objects of one partition from other nodes, under one view.
-pub(in crate::node) struct Transfer {
+pub(crate) struct Transfer {
     node: Node,
     view: Arc<View>,
     partition: PartitionId,
 }
 
 impl Transfer {
-    pub(in crate::node) fn new(node: &Node, view: &Arc<View>, partition: PartitionId) -> Self {
+    pub(crate) fn new(node: &Node, view: &Arc<View>, partition: PartitionId) -> Self {
         Self { node: node.clone(), view: Arc::clone(view), partition }
     }
 
@@ -212,12 +212,7 @@ impl Transfer {
 
     /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
     /// more than one is in memory. Returns how many bytes came; none where not all of them did.
-    pub(in crate::node) async fn fetch(
-        &self,
-        from: NodeId,
-        places: &[IndexKey],
-        until: &watch::Receiver<()>,
-    ) -> Option<u64> {
+    pub(crate) async fn fetch(&self, from: NodeId, places: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
         let (mut left, mut bytes) = (places, 0);
         loop {
             let request =

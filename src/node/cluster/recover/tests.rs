@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{PeerAnswer, judge};
-use crate::base::id::{ClusterId, NodeId};
-use crate::control::recover::Known;
-use crate::control::types::{Id, Members};
-use crate::proto::control::{Birth, Command, State};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_control::recover::Known;
+use ringfort_control::types::{Id, Members};
+use ringfort_proto::control::{Birth, Command, State};
 
 fn id(index: u64) -> Option<Id> {
     Some(Id { term: 2, node: 1, index })

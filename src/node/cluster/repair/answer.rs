@@ -2,23 +2,23 @@
 
 use std::ops::ControlFlow;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
-use crate::node::cluster::handoff::give::Walk;
-use crate::node::cluster::repair::shared_buckets;
-use crate::node::cluster::view::View;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::cluster::exchange::Root;
-use crate::proto::cluster::merkle::{Leaves, Tree};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::message::{Response, Why, WireKey};
+use crate::cluster::handoff::give::Walk;
+use crate::cluster::repair::shared_buckets;
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
+use ringfort_proto::cluster::exchange::Root;
+use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Response, Why, WireKey};
 
 /// A page of fingerprints; with its last place where more may follow.
 pub(super) type Page = (Vec<(IndexKey, u64)>, Option<IndexKey>);
 
 impl Node {
-    pub(in crate::node) fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+    pub(crate) fn tell_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS {
             return Response::Refused(Why::NotYet);
         }
@@ -28,14 +28,14 @@ impl Node {
         Response::Roots(partitions.iter().map(root).collect())
     }
 
-    pub(in crate::node) async fn tell_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
+    pub(crate) async fn tell_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
         match self.tree_of(view, to, partition).await {
             Some(tree) => Response::Leaves(tree.leaves().to_vec()),
             None => Response::Refused(Why::NotYet),
         }
     }
 
-    pub(in crate::node) async fn tell_page_of_leaves(
+    pub(crate) async fn tell_page_of_leaves(
         &self,
         view: &View,
         to: NodeId,
@@ -58,12 +58,7 @@ impl Node {
     }
 
     /// What is newest at these places. What is not durable yet is no more than a reason to wait.
-    pub(in crate::node) fn tell_digests_of(
-        &self,
-        view: &View,
-        partition: PartitionId,
-        places: Vec<WireKey>,
-    ) -> Response {
+    pub(crate) fn tell_digests_of(&self, view: &View, partition: PartitionId, places: Vec<WireKey>) -> Response {
         if !self.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }

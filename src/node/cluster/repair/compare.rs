@@ -8,17 +8,17 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, watch};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
-use crate::node::Node;
-use crate::node::cluster::handoff::hinted::{Delivery, send_key};
-use crate::node::cluster::handoff::pull::Transfer;
-use crate::node::cluster::repair::{count, note};
-use crate::node::cluster::view::{Lane, NotAnswered, View, now_ms};
-use crate::proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Pair};
-use crate::proto::cluster::merkle::{Leaves, Tree};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::message::{Request, Response, WireKey};
+use crate::Node;
+use crate::cluster::handoff::hinted::{Delivery, send_key};
+use crate::cluster::handoff::pull::Transfer;
+use crate::cluster::repair::{count, note};
+use crate::cluster::view::{Lane, NotAnswered, View, now_ms};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
+use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Pair};
+use ringfort_proto::cluster::merkle::{Leaves, Tree};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Request, Response, WireKey};
 
 /// How often something is asked: a lost message should not begin a comparison anew.
 const TRIES: usize = 3;

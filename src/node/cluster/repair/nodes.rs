@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::release;
-use crate::node::Node;
-use crate::node::cluster::repair::view::PartitionConvergence;
-use crate::node::cluster::view::{View, now_ms};
-use crate::proto::cluster::exchange::heals::Backlog;
-use crate::proto::cluster::member::message::Digests;
-use crate::proto::control::State;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::agree;
-use crate::proto::diagnostics::agree::{Judged, NodeClaim, Part, Verdict};
+use crate::Node;
+use crate::cluster::repair::view::PartitionConvergence;
+use crate::cluster::view::{View, now_ms};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::release;
+use ringfort_proto::cluster::exchange::heals::Backlog;
+use ringfort_proto::cluster::member::message::Digests;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::agree;
+use ringfort_proto::diagnostics::agree::{Judged, NodeClaim, Part, Verdict};
 
 /// What a node says of what it holds, and how that stands to what the others say. Where it is silent, what it said last; null
 /// where it never did.
@@ -84,7 +84,7 @@ fn narrow(count: usize) -> u32 {
 
 impl Node {
     /// What this node holds, in short.
-    pub(in crate::node) fn digests_now(&self) -> Digests {
+    pub(crate) fn digests_now(&self) -> Digests {
         self.digests_of(&self.partitions_compared())
     }
 
@@ -107,7 +107,7 @@ impl Node {
     }
 
     /// Of who was admitted, and whether this node sees them as there.
-    pub(in crate::node) fn digest_of_members(&self) -> u64 {
+    pub(crate) fn digest_of_members(&self) -> u64 {
         let (state, live) = (self.state(), self.live());
         let members: Vec<(NodeId, bool)> = admitted(&state).map(|(id, _)| (id, live.contains(&id))).collect();
         agree::digest(&members)

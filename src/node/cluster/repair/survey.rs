@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::{
+use crate::cluster::repair::count;
+use crate::error::NodeError;
+use crate::kv::requests::memory;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{
     REPAIR_OVERLAY_BYTES, SURVEY_AGAIN, SURVEY_BUSY, SURVEY_BYTES_PER_SECOND, SURVEY_BYTES_PER_SECOND_ALONE,
     SURVEY_FAILED, SURVEY_PAGE_BYTES, SURVEY_QUIET, SURVEY_TICK,
 };
-use crate::base::time;
-use crate::node::cluster::repair::count;
-use crate::node::error::NodeError;
-use crate::node::kv::requests::memory;
-use crate::node::{Node, worker};
-use crate::proto::cluster::clock::Time;
-use crate::proto::cluster::{merkle, purge};
-use crate::proto::kv::bucket::BucketSize;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::{Content, Object};
-use crate::store::journal::writer::Sequence;
+use ringfort_base::time;
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::{merkle, purge};
+use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Content, Object};
+use ringfort_store::journal::writer::Sequence;
 
 /// What was found in a partition.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct Survey {
+pub(crate) struct Survey {
     /// Everything up to this record is in it.
     pub(super) as_of: Sequence,
     pub(super) at: Instant,

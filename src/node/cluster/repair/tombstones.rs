@@ -8,21 +8,21 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK, TOMBSTONES_AT_ONCE};
-use crate::base::time;
-use crate::node::cluster::handoff::give::Walk;
-use crate::node::cluster::repair::count;
-use crate::node::cluster::view::{Lane, View, Waiting, now_ms};
-use crate::node::error::NodeError;
-use crate::node::kv::requests::memory;
-use crate::node::{Node, worker};
-use crate::proto::cluster::purge;
-use crate::proto::cluster::purge::{Effect, Purge};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Stamp;
-use crate::proto::message::{Request, Response, Why, WireKey};
-use crate::store::partition::{Decision, StoreError};
+use crate::cluster::handoff::give::Walk;
+use crate::cluster::repair::count;
+use crate::cluster::view::{Lane, View, Waiting, now_ms};
+use crate::error::NodeError;
+use crate::kv::requests::memory;
+use crate::{Node, worker};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK, TOMBSTONES_AT_ONCE};
+use ringfort_base::time;
+use ringfort_proto::cluster::purge;
+use ringfort_proto::cluster::purge::{Effect, Purge};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Stamp;
+use ringfort_proto::message::{Request, Response, Why, WireKey};
+use ringfort_store::partition::{Decision, StoreError};
 
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;
@@ -218,7 +218,7 @@ impl Node {
     }
 
     /// As a member: which of these tombstones may go. First it is looked, then the floor rises.
-    pub(in crate::node) async fn tell_agreed(
+    pub(crate) async fn tell_agreed(
         &self,
         view: &View,
         partition: PartitionId,
@@ -266,7 +266,7 @@ impl Node {
     }
 
     /// As an owner: all have agreed.
-    pub(in crate::node) async fn tell_removed(
+    pub(crate) async fn tell_removed(
         &self,
         partition: PartitionId,
         floor: u64,
@@ -301,7 +301,7 @@ impl Node {
         &self,
         place: &IndexKey,
         print: u64,
-    ) -> Result<Option<crate::store::partition::Pending>, StoreError> {
+    ) -> Result<Option<ringfort_store::partition::Pending>, StoreError> {
         loop {
             let removed = self.0.store.update(place, |held, _| {
                 let is_it = held.is_some_and(|held| held.fingerprint() == print);

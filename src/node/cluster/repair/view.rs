@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::node::Node;
-use crate::node::cluster::repair::nodes::{NodeConvergence, in_hex};
-use crate::node::cluster::view::now_ms;
-use crate::proto::kv::bucket::BucketSize;
-use crate::proto::kv::rows::Partitions;
+use crate::Node;
+use crate::cluster::repair::nodes::{NodeConvergence, in_hex};
+use crate::cluster::view::now_ms;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::rows::Partitions;
 
 /// How equal the owners' copies are.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -112,7 +112,7 @@ impl Node {
 
     /// Bytes of what this node holds as an owner, as it was looked through last; none before all of it was. An index takes
     /// 64 MiB also where it is nearly empty, so it does not tell.
-    pub(in crate::node) fn surveyed_bytes(&self) -> Option<u64> {
+    pub(crate) fn surveyed_bytes(&self) -> Option<u64> {
         let (view, me) = (self.view(), self.who().node);
         let surveys = self.0.cluster.repair.surveys.lock();
         let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
@@ -120,7 +120,7 @@ impl Node {
     }
 
     /// What each bucket holds in some of this node's partitions, as they were looked through last, and in how many of them.
-    pub(in crate::node) fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
+    pub(crate) fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let (mut sizes, mut counted) = (BTreeMap::<BucketId, BucketSize>::new(), 0);
         let surveys = self.0.cluster.repair.surveys.lock();
         for survey in partitions.iter().filter_map(|partition| surveys.get(&partition)) {
@@ -131,7 +131,7 @@ impl Node {
     }
 
     /// How many partitions were looked through.
-    pub(in crate::node) fn surveyed(&self) -> usize {
+    pub(crate) fn surveyed(&self) -> usize {
         self.0.cluster.repair.surveys.lock().len()
     }
 

@@ -1,9 +1,9 @@
 //! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the devices.
 
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::Finding;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::judge::ManyRefused;
+use crate::Node;
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::judge::ManyRefused;
 
 impl Node {
     pub(super) fn access_refused(&self) -> Option<Finding> {
@@ -44,7 +44,7 @@ fn in_words(many: &ManyRefused) -> String {
 #[cfg(test)]
 mod tests {
     use super::in_words;
-    use crate::proto::diagnostics::alarm::judge::ManyRefused;
+    use ringfort_proto::diagnostics::alarm::judge::ManyRefused;
 
     #[test]
     fn how_many_were_refused_why_and_from_where_is_said() {

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::base::id::NodeId;
-use crate::base::limits::ALIKE_MACHINES_MIN;
-use crate::node::Node;
-use crate::node::diagnostics::alarms::AllAlarms;
-use crate::proto::diagnostics::alarm::Alarm;
+use crate::Node;
+use crate::diagnostics::alarms::AllAlarms;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ALIKE_MACHINES_MIN;
+use ringfort_proto::diagnostics::alarm::Alarm;
 
 impl Node {
     fn machines(&self) -> BTreeSet<NodeId> {
@@ -82,7 +82,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::of_every;
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn what_all_say_is_told_from_what_some_say() {

@@ -1,8 +1,8 @@
 //! Detects that the latest configuration is not in force.
 
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::Finding;
-use crate::proto::diagnostics::alarm::code::Code;
+use crate::Node;
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
 
 impl Node {
     /// The local control socket could not be made; this node goes on without it.

@@ -3,19 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::time;
-use crate::node::Node;
-use crate::node::diagnostics::alarms::{AllAlarms, ReportedAlarm};
-use crate::proto::cluster::member::view::{PeerState, Status};
-use crate::proto::diagnostics::alarm::code::CodeSet;
-use crate::proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use crate::Node;
+use crate::diagnostics::alarms::{AllAlarms, ReportedAlarm};
+use ringfort_base::time;
+use ringfort_proto::cluster::member::view::{PeerState, Status};
+use ringfort_proto::diagnostics::alarm::code::CodeSet;
+use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
 
 /// Since when each was heard, in wall milliseconds.
 pub(super) type FirstReported = BTreeMap<Key, u64>;
 
 impl Node {
     /// What is wrong with this node by its own word, as of the last look.
-    pub(in crate::node) fn codes(&self) -> CodeSet {
+    pub(crate) fn codes(&self) -> CodeSet {
         let alarms = self.0.cluster.alarms.board.lock().alarms();
         alarms.into_iter().filter(|alarm| alarm.subject == self.me()).map(|alarm| alarm.code).collect()
     }
@@ -68,7 +68,7 @@ impl AllAlarms {
 #[cfg(test)]
 mod tests {
     use super::last_words;
-    use crate::proto::diagnostics::alarm::code::{Code, CodeSet};
+    use ringfort_proto::diagnostics::alarm::code::{Code, CodeSet};
 
     #[test]
     fn what_a_node_had_said_before_it_went_is_said() {

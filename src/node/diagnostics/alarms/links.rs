@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{BREAKS_MIN, FLAPS_MIN, FLAPS_WINDOW, LINK_SLOW};
-use crate::proto::cluster::member::view::{Link, PeerState, Status};
-use crate::proto::control::members::Member;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BREAKS_MIN, FLAPS_MIN, FLAPS_WINDOW, LINK_SLOW};
+use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
+use ringfort_proto::control::members::Member;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 /// `from`: who does not reach it; `why` begins with a blank.
 pub(super) fn of_link(node: NodeId, member: &Member, seen: &PeerState, from: &str, why: &str) -> Option<Finding> {
@@ -92,8 +92,8 @@ pub(super) fn of_doubts<'n>(
 #[cfg(test)]
 mod tests {
     use super::of_doubts;
-    use crate::base::id::NodeId;
-    use crate::proto::diagnostics::alarm::Subject;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::diagnostics::alarm::Subject;
 
     #[test]
     fn one_doubt_is_a_moments_load_and_some_within_a_minute_are_told() {

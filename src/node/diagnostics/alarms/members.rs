@@ -1,14 +1,14 @@
 //! Detects members that are down, and gives the known cause.
 
-use crate::base::id::NodeId;
-use crate::base::limits::UNHEARD_DOUBT;
-use crate::base::time::millis;
-use crate::net::peer::trouble::{Kind, Trouble};
-use crate::node::diagnostics::alarms::{gossiped, mib};
-use crate::proto::cluster::member::view::{PeerState, Reason, Status};
-use crate::proto::control::members::Member;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use crate::diagnostics::alarms::{gossiped, mib};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::UNHEARD_DOUBT;
+use ringfort_base::time::millis;
+use ringfort_net::peer::trouble::{Kind, Trouble};
+use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::control::members::Member;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 /// What is known of a node besides how it is seen.
 #[derive(Debug, Default)]
@@ -127,7 +127,7 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::in_words;
-    use crate::net::peer::trouble::{Kind, Trouble};
+    use ringfort_net::peer::trouble::{Kind, Trouble};
 
     #[test]
     fn what_the_last_try_said_is_told_with_its_meaning() {

@@ -3,15 +3,15 @@
 
 use std::path::Path;
 
-use crate::base::limits::{FAULTS_PER_S, FILES_MET_WITHIN, STARVED_PERCENT};
-use crate::base::{open_files, program, release, time};
-use crate::node::Node;
-use crate::node::diagnostics::inside::procfs;
-use crate::node::diagnostics::inside::procfs::{Paging, ProcessorLimit, ThreadLimit};
-use crate::proto::control::restore;
-use crate::proto::control::update::Progress;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use crate::Node;
+use crate::diagnostics::inside::procfs;
+use crate::diagnostics::inside::procfs::{Paging, ProcessorLimit, ThreadLimit};
+use ringfort_base::limits::{FAULTS_PER_S, FILES_MET_WITHIN, STARVED_PERCENT};
+use ringfort_base::{open_files, program, release, time};
+use ringfort_proto::control::restore;
+use ringfort_proto::control::update::Progress;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 impl Node {
     pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {

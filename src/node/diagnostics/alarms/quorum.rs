@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{ALARM_NAMES_MAX, UNHEARD_DOUBT};
-use crate::base::time::millis;
-use crate::node::Node;
-use crate::node::cluster::links::margin;
-use crate::node::cluster::view::now_ms;
-use crate::proto::cluster::ring::survives::{Cause, Margin};
-use crate::proto::control::State;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use crate::Node;
+use crate::cluster::links::margin;
+use crate::cluster::view::now_ms;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{ALARM_NAMES_MAX, UNHEARD_DOUBT};
+use ringfort_base::time::millis;
+use ringfort_proto::cluster::ring::survives::{Cause, Margin};
+use ringfort_proto::control::State;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 impl Node {
     pub(super) fn of_quorums(&self, state: &State) -> Vec<Finding> {
@@ -103,9 +103,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{named, of_voters};
-    use crate::base::id::NodeId;
-    use crate::proto::control::State;
-    use crate::proto::diagnostics::alarm::code::Code;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::control::State;
+    use ringfort_proto::diagnostics::alarm::code::Code;
 
     #[test]
     fn who_is_missing_is_named_and_a_few_of_many() {

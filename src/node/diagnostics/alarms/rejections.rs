@@ -1,12 +1,12 @@
 //! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
 //! effect. Otherwise it names the problem code and the clients. It never quotes a request.
 
-use crate::node::Node;
-use crate::proto::access::audit::Chain;
-use crate::proto::control::{Command, State};
-use crate::proto::diagnostics::alarm::Finding;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
+use crate::Node;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
 
 impl Node {
     pub(super) fn many_rejected(&self) -> Option<Finding> {

@@ -3,8 +3,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 /// `gone`: where it was.
 pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
@@ -37,7 +37,7 @@ mod tests {
     use std::path::Path;
 
     use super::{is_mounted_over, of_roots};
-    use crate::proto::diagnostics::alarm::Subject;
+    use ringfort_proto::diagnostics::alarm::Subject;
 
     #[test]
     fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {

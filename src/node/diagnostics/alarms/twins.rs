@@ -1,9 +1,9 @@
 //! Reports two machines with one node id, and their addresses as far as known.
 
-use crate::net::peer::twins::DuplicateNode;
-use crate::node::Node;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
+use crate::Node;
+use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 impl Node {
     pub(super) fn findings_of_twins(&self) -> Vec<Finding> {
@@ -40,8 +40,8 @@ fn in_words(twin: DuplicateNode, here: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::in_words;
-    use crate::base::id::NodeId;
-    use crate::net::peer::twins::{DuplicateNode, Met};
+    use ringfort_base::id::NodeId;
+    use ringfort_net::peer::twins::{DuplicateNode, Met};
 
     #[test]
     fn both_machines_are_named_as_far_as_they_are_known() {

@@ -1,4 +1,4 @@
-//! Writes a sample of [`crate::proto::diagnostics::figures`] to `blackbox/figures` every ten seconds. The black box
+//! Writes a sample of [`ringfort_proto::diagnostics::figures`] to `blackbox/figures` every ten seconds. The black box
 //! copies it to peers. A full or slow disk loses samples and blocks nothing.
 
 use std::collections::BTreeMap;
@@ -7,25 +7,25 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::diagnostics::blackbox::BOOKS;
+use crate::diagnostics::drill::spare;
+use crate::diagnostics::inside::procfs;
+use crate::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
+use crate::diagnostics::{logs, series};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     BOOK_PAGE_LINES_MAX, FIGURES_BOOK_BYTES, FIGURES_EVERY, FIGURES_SEGMENT_BYTES, RUNTIME_BEAT,
 };
-use crate::base::time;
-use crate::node::diagnostics::blackbox::BOOKS;
-use crate::node::diagnostics::drill::spare;
-use crate::node::diagnostics::inside::procfs;
-use crate::node::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
-use crate::node::diagnostics::{logs, series};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::alarm::judge;
-use crate::proto::diagnostics::diagnosis::DiagnosisResponse;
-use crate::proto::diagnostics::figures::{Figure, Look};
-use crate::proto::diagnostics::logline;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::store::logbook::{Bounds, Writer};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::judge;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
+use ringfort_proto::diagnostics::figures::{Figure, Look};
+use ringfort_proto::diagnostics::logline;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_store::logbook::{Bounds, Writer};
 
 /// Under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// The last lines of a book here, or of what is kept here for another node.
-    pub(in crate::node::diagnostics) async fn book_tail(
+    pub(in crate::diagnostics) async fn book_tail(
         &self,
         of: Option<NodeId>,
         book: &str,
@@ -211,13 +211,13 @@ mod tests {
     use std::time::Duration;
 
     use super::{Before, LATENCY_BUCKETS, OPERATION_COUNT, figures_between, write};
-    use crate::base::id::NodeId;
-    use crate::base::time;
-    use crate::node::diagnostics::logs;
-    use crate::node::diagnostics::telemetry::Counts;
-    use crate::proto::diagnostics::figures::{Figure, Look};
-    use crate::proto::diagnostics::logline::Record;
-    use crate::proto::diagnostics::logline::stamp::Stamp;
+    use crate::diagnostics::logs;
+    use crate::diagnostics::telemetry::Counts;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::time;
+    use ringfort_proto::diagnostics::figures::{Figure, Look};
+    use ringfort_proto::diagnostics::logline::Record;
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
 
     #[test]
     fn figures_are_those_of_the_time_between_two_looks() {

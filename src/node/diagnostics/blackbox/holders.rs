@@ -6,16 +6,16 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{BOX_BYTES_MAX, BOXES_MAX};
-use crate::base::time;
-use crate::node::diagnostics::blackbox::{BOOKS, DIR, PEERS_DIR};
-use crate::node::diagnostics::logs;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::logline;
-use crate::store::crashes::Crashes;
+use crate::diagnostics::blackbox::{BOOKS, DIR, PEERS_DIR};
+use crate::diagnostics::logs;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::logline;
+use ringfort_store::crashes::Crashes;
 
 /// What one node keeps of another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub struct BoxesView {
 
 impl Node {
     /// For another node: whose books are kept here.
-    pub(in crate::node::diagnostics) async fn answer_boxes(&self) -> DiagnosisResponse {
+    pub(in crate::diagnostics) async fn answer_boxes(&self) -> DiagnosisResponse {
         let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(&self.0.data_dir));
         let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
         let kept = looked.await.unwrap_or_default();
@@ -131,10 +131,10 @@ mod tests {
     use std::fs;
 
     use super::kept_in;
-    use crate::base::id::NodeId;
-    use crate::base::limits::BOX_BYTES_MAX;
-    use crate::proto::diagnostics::logline::stamp::Stamp;
-    use crate::store::crashes::Crashes;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::BOX_BYTES_MAX;
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_store::crashes::Crashes;
 
     #[test]
     fn a_box_is_as_large_as_all_that_is_in_it_and_as_new_as_its_newest_line() {

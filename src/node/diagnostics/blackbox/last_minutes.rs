@@ -8,23 +8,23 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{INSIDE_FRESH, LAST_ENTRIES, LAST_FIGURES, LAST_LINES};
-use crate::base::time;
-use crate::node::diagnostics::blackbox::figures::FIGURES_DIR;
-use crate::node::diagnostics::blackbox::holders::{BoxesView, StoredBoxView};
-use crate::node::diagnostics::crashes::view::CrashView;
-use crate::node::diagnostics::inside::Inside;
-use crate::node::diagnostics::logs::merged::{LineView, LogQuery};
-use crate::node::diagnostics::timeline::{EntryView, Filter};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::diagnostics::figures;
-use crate::proto::diagnostics::figures::{FIGURES, Look};
-use crate::proto::diagnostics::logline::Record;
-use crate::proto::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::blackbox::figures::FIGURES_DIR;
+use crate::diagnostics::blackbox::holders::{BoxesView, StoredBoxView};
+use crate::diagnostics::crashes::view::CrashView;
+use crate::diagnostics::inside::Inside;
+use crate::diagnostics::logs::merged::{LineView, LogQuery};
+use crate::diagnostics::timeline::{EntryView, Filter};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{INSIDE_FRESH, LAST_ENTRIES, LAST_FIGURES, LAST_LINES};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::figures;
+use ringfort_proto::diagnostics::figures::{FIGURES, Look};
+use ringfort_proto::diagnostics::logline::Record;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
 
 /// How a node is inside, or was at its end.
 #[derive(Debug, Clone, PartialEq, Serialize)]

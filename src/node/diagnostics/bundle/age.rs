@@ -75,7 +75,7 @@ mod tests {
     use std::process::Command;
 
     use super::encrypt;
-    use crate::config::recipient;
+    use ringfort_config::recipient;
 
     #[test]
     fn the_tool_age_reads_what_is_encrypted() {

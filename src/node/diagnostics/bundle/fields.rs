@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::base::redact;
-use crate::node::diagnostics::bundle::names::Names;
-use crate::node::diagnostics::bundle::secrets;
+use crate::diagnostics::bundle::names::Names;
+use crate::diagnostics::bundle::secrets;
+use ringfort_base::redact;
 
 /// In place of a value that nobody declared.
 pub const UNDECLARED: &str = "[not declared]";
@@ -107,7 +107,7 @@ mod tests {
     use serde_json::json;
 
     use super::Fields;
-    use crate::node::diagnostics::bundle::names::Names;
+    use crate::diagnostics::bundle::names::Names;
 
     #[test]
     fn what_nobody_declared_does_not_go() {

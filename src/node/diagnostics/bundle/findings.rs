@@ -6,9 +6,9 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::base::flight::cut;
-use crate::node::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
-use crate::proto::diagnostics::alarm::code::CODES;
+use crate::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
+use ringfort_base::flight::cut;
+use ringfort_proto::diagnostics::alarm::code::CODES;
 
 mod network;
 #[cfg(test)]

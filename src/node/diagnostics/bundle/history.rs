@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::time;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::access::audit::Chain;
-use crate::proto::control::Command;
-use crate::store::data_dir;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::time;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::control::Command;
+use ringfort_store::data_dir;
 
 /// For the audit, and for the disk: either may be what the bundle is to explain.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ impl Node {
     }
 
     /// `what`: a verb, then `diagnostics bundle`.
-    pub(in crate::node::diagnostics) async fn note_bundle(&self, caller: &Caller, what: String) {
+    pub(in crate::diagnostics) async fn note_bundle(&self, caller: &Caller, what: String) {
         let noted = tokio::time::timeout(PATIENCE, self.order_in_words(caller, what.clone(), Command::Note)).await;
         if matches!(noted, Ok(Ok(_))) {
             return;

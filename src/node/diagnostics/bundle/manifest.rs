@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::base::{checksum, codec, time};
-use crate::node::diagnostics::bundle::documents::{Documents, items, text};
-use crate::node::diagnostics::bundle::{FileView, report};
+use crate::diagnostics::bundle::documents::{Documents, items, text};
+use crate::diagnostics::bundle::{FileView, report};
+use ringfort_base::{checksum, codec, time};
 
 /// Sources of documents.
 pub const ALL: &str = "all machines";

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 
-use crate::base::checksum::HmacKey;
-use crate::proto::access::audit::Chain;
-use crate::proto::control::State;
+use ringfort_base::checksum::HmacKey;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::control::State;
 
 /// A shorter name is a word of the texts, too.
 const NAME_LETTERS_MIN: usize = 2;
@@ -166,8 +166,8 @@ impl Hidden {
 #[cfg(test)]
 mod tests {
     use super::Names;
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::proto::control::{Birth, Command, NO_PASSWORD, State, User};
+    use ringfort_base::id::{ClusterId, NodeId};
+    use ringfort_proto::control::{Birth, Command, NO_PASSWORD, State, User};
 
     #[test]
     fn names_and_addresses_are_hidden_and_words_are_not() {

@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 use askama::Template;
 use serde_json::Value;
 
-use crate::base::time;
-use crate::node::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
-use crate::node::diagnostics::bundle::findings::Findings;
+use crate::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::diagnostics::bundle::findings::Findings;
+use ringfort_base::time;
 
 /// Units of a chart.
 const WIDTH: f64 = 600.0;

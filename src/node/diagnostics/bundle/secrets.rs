@@ -8,10 +8,10 @@ use std::path::Path;
 use aho_corasick::AhoCorasick;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::base::codec;
-use crate::node::access::TOKEN_PREFIX;
-use crate::proto::cluster::invite;
-use crate::proto::control::State;
+use crate::access::TOKEN_PREFIX;
+use ringfort_base::codec;
+use ringfort_proto::cluster::invite;
+use ringfort_proto::control::State;
 
 /// Bytes of a secret that are looked for: more than chance, less than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
@@ -125,7 +125,7 @@ fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::{Secrets, mask_tokens, private};
-    use crate::base::codec;
+    use ringfort_base::codec;
 
     #[test]
     fn a_secret_is_found_in_every_form_and_place_and_nothing_else_is() {
@@ -164,8 +164,8 @@ mod tests {
     #[test]
     fn of_a_key_file_the_private_number_is_taken() {
         let dir = tempfile::tempdir().unwrap();
-        let known = crate::store::identity::create(dir.path(), "n").unwrap();
-        crate::store::identity::confirm(dir.path(), &known).unwrap();
+        let known = ringfort_store::identity::create(dir.path(), "n").unwrap();
+        ringfort_store::identity::confirm(dir.path(), &known).unwrap();
         let key = std::fs::read(dir.path().join("node.key")).unwrap();
         assert_eq!(private(&key).map(|number| number.len()), Some(32));
     }

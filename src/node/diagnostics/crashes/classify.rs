@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use crate::base::exit::Exit;
-use crate::base::flight::{CrashContext, PanicRecord};
-use crate::base::id::NodeId;
-use crate::base::limits::RUNTIME_SILENCE_MAX;
-use crate::base::{file_size, release, rng, time};
-use crate::proto::diagnostics::crash;
-use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort_base::exit::Exit;
+use ringfort_base::flight::{CrashContext, PanicRecord};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::RUNTIME_SILENCE_MAX;
+use ringfort_base::{file_size, release, rng, time};
+use ringfort_proto::diagnostics::crash;
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 
 /// Of Rust: a panic ended the main thread.
 const PANICKED: i32 = 101;
@@ -143,7 +143,7 @@ impl Findings<'_> {
     }
 }
 
-/// The name of a thread, as [`crate::node::diagnostics::inside::procfs::threads`] writes it, that waits in the kernel for
+/// The name of a thread, as [`crate::diagnostics::inside::procfs::threads`] writes it, that waits in the kernel for
 /// what cannot be interrupted.
 fn waits_for_its_disk(thread: &str) -> Option<&str> {
     let (name, state) = thread.split_once(' ')?.1.split_once(": ")?;
@@ -205,8 +205,8 @@ mod tests {
     use std::process::ExitStatus;
 
     use super::{Findings, plain};
-    use crate::base::flight::{CrashContext, PanicRecord};
-    use crate::proto::diagnostics::crash::Kind;
+    use ringfort_base::flight::{CrashContext, PanicRecord};
+    use ringfort_proto::diagnostics::crash::Kind;
 
     /// Nothing is known but its story.
     fn nothing(crash_context: &CrashContext) -> Findings<'_> {

@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::codec::Blob;
-use crate::base::exit::Exit;
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use crate::Node;
+use ringfort_base::codec::Blob;
+use ringfort_base::exit::Exit;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     COURIER_BUDGET, COURIER_TURN, CRASH_BYTES_MAX, CRASH_COPIES, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX,
     PEER_LIST_BYTES_MAX, PEERS_MAX,
 };
-use crate::base::time;
-use crate::net::peer::courier;
-use crate::net::tls::PeerIdentity;
-use crate::node::Node;
-use crate::proto::diagnostics::crash::Report;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use crate::store::crashes::Crashes;
-use crate::store::identity::peer;
-use crate::store::{data_dir, identity};
+use ringfort_base::time;
+use ringfort_net::peer::courier;
+use ringfort_net::tls::PeerIdentity;
+use ringfort_proto::diagnostics::crash::Report;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_store::crashes::Crashes;
+use ringfort_store::identity::peer;
+use ringfort_store::{data_dir, identity};
 
 /// Tells a process that it is a courier, and of which report, which is its standard input.
 pub const COURIER: &str = "RINGFORT_COURIER";
@@ -58,7 +58,7 @@ impl PeerList {
     }
 
     #[cfg(test)]
-    pub(in crate::node::diagnostics) fn of_one(node: NodeId, address: &str) -> Self {
+    pub(in crate::diagnostics) fn of_one(node: NodeId, address: &str) -> Self {
         Self { peers: vec![PeerNoted { node, addresses: vec![address.to_owned()] }] }
     }
 
@@ -72,12 +72,12 @@ impl PeerList {
 }
 
 /// Whether it is written down whom to call.
-pub(in crate::node::diagnostics) fn knows_peers(data: &Path) -> bool {
+pub(in crate::diagnostics) fn knows_peers(data: &Path) -> bool {
     PeerList::read(data).is_ok_and(|list| !list.peers.is_empty())
 }
 
 /// When that was written down, which each worker does soon after its start, and by whom.
-pub(in crate::node::diagnostics) fn peers_noted(data: &Path) -> std::io::Result<std::fs::Metadata> {
+pub(in crate::diagnostics) fn peers_noted(data: &Path) -> std::io::Result<std::fs::Metadata> {
     std::fs::metadata(data.join(PEERS))
 }
 
@@ -146,7 +146,7 @@ fn handed() -> Result<Report, String> {
 ///
 /// # Errors
 /// Where this node cannot say who it is or does not know whom to tell; nobody was told.
-pub(in crate::node::diagnostics) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
+pub(in crate::diagnostics) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
     let id = &report.id;
     let list = PeerList::read(data).map_err(|error| error.to_string())?;
     let dir = data.join("identity");
@@ -210,8 +210,8 @@ fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::{PeerList, PeerNoted};
-    use crate::base::id::NodeId;
-    use crate::base::limits::PEER_ADDRESSES_MAX;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::PEER_ADDRESSES_MAX;
 
     #[test]
     fn a_list_is_read_as_it_was_written_and_never_longer_than_it_may_be() {

@@ -7,16 +7,16 @@ use std::thread;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::base::flight::cut;
-use crate::base::id::NodeId;
-use crate::base::limits::{LAST_WORDS, LAST_WORDS_BYTES_MAX};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::cluster::view::now_ms;
-use crate::proto::cluster::member::view::{PeerState, Reason, Status};
-use crate::proto::diagnostics::crash;
-use crate::proto::diagnostics::crash::Report;
-use crate::proto::message::Notice;
+use crate::Node;
+use crate::cluster::view::now_ms;
+use ringfort_base::flight::cut;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{LAST_WORDS, LAST_WORDS_BYTES_MAX};
+use ringfort_base::time;
+use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::diagnostics::crash;
+use ringfort_proto::diagnostics::crash::Report;
+use ringfort_proto::message::Notice;
 
 /// How much earlier than the last sign of life last words may come: those travel on different lanes. Less than any restart
 /// takes, so that they are not taken for those of the next life.
@@ -79,7 +79,7 @@ impl Ends {
 
 impl Node {
     /// Another node says why it ends.
-    pub(in crate::node) fn hear_last_words(&self, from: NodeId, reason: String) {
+    pub(crate) fn hear_last_words(&self, from: NodeId, reason: String) {
         if self.state().member(from).is_none() {
             return;
         }
@@ -91,7 +91,7 @@ impl Node {
 
     /// A report came about an end. Returns what is to be told of it, as half a sentence behind the node's name: where it only
     /// supposes, and the node itself had said why, that. Nothing, where an earlier report said it.
-    pub(in crate::node) fn note_end(&self, report: &Report) -> Option<String> {
+    pub(crate) fn note_end(&self, report: &Report) -> Option<String> {
         let Report { node, at_ms, rescue, .. } = *report;
         match self.end_known(report) {
             Some(End { reported_ms: Some(_), .. }) => None,
@@ -118,12 +118,12 @@ impl Node {
     }
 
     /// How a node that is down ended, where it said so itself or a report did.
-    pub(in crate::node) fn end_told(&self, node: NodeId, seen: &PeerState) -> Option<String> {
+    pub(crate) fn end_told(&self, node: NodeId, seen: &PeerState) -> Option<String> {
         self.end_of(node, seen).map(|end| end.text)
     }
 
     /// Whether a node that is down serves its rescue console, as its last report says.
-    pub(in crate::node) fn is_rescued(&self, node: NodeId, seen: &PeerState) -> bool {
+    pub(crate) fn is_rescued(&self, node: NodeId, seen: &PeerState) -> bool {
         self.end_of(node, seen).is_some_and(|end| end.rescue)
     }
 
@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Why a node is down, as half a sentence behind its name.
-    pub(in crate::node) fn why_down(&self, node: NodeId, seen: &PeerState) -> String {
+    pub(crate) fn why_down(&self, node: NodeId, seen: &PeerState) -> String {
         if let Some(end) = self.end_told(node, seen) {
             return end;
         }
@@ -163,7 +163,7 @@ fn down_in_words(reason: Reason, heard: Option<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::proto::cluster::member::view::Reason;
+    use ringfort_proto::cluster::member::view::Reason;
 
     #[test]
     fn who_said_that_it_restarts_has_not_vanished_without_a_word() {

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
 
-use crate::base::flight::PanicRecord;
-use crate::base::limits::PANICS_WAITING;
-use crate::base::{flight, time};
-use crate::node::worker;
-use crate::proto::diagnostics::crash;
+use crate::worker;
+use ringfort_base::flight::PanicRecord;
+use ringfort_base::limits::PANICS_WAITING;
+use ringfort_base::{flight, time};
+use ringfort_proto::diagnostics::crash;
 
 /// Frames of our own that are logged with a panic.
 const FRAMES_LOGGED: usize = 8;
@@ -58,4 +58,16 @@ fn in_words(panic: &PanicHookInfo<'_>) -> String {
     panic
         .location()
         .map_or_else(|| text.to_owned(), |at| format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()))
+}
+
+#[cfg(test)]
+mod tests {
+    use ringfort_proto::diagnostics::crash::{Kind, fingerprint, frames};
+
+    #[test]
+    fn the_frames_of_this_module_are_left_out_of_fingerprints() {
+        let all = frames(&std::backtrace::Backtrace::force_capture().to_string());
+        assert!(all.iter().any(|frame| frame.contains("ringfort::node::")), "{all:?}");
+        assert_eq!(fingerprint(Kind::Panic, "why", &all), fingerprint(Kind::Panic, "why", &[]));
+    }
 }

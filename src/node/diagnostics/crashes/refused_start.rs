@@ -4,16 +4,16 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::base::exit::Exit;
-use crate::base::flight::CrashContext;
-use crate::base::limits::{COURIER_BUDGET, REFUSAL_AGAIN};
-use crate::base::{checksum, time};
-use crate::node::diagnostics::crashes::{classify, courier};
-use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
-use crate::proto::diagnostics::dates;
-use crate::store::crashes::Crashes;
-use crate::store::data_dir::DataDirError;
-use crate::store::{data_dir, identity};
+use crate::diagnostics::crashes::{classify, courier};
+use ringfort_base::exit::Exit;
+use ringfort_base::flight::CrashContext;
+use ringfort_base::limits::{COURIER_BUDGET, REFUSAL_AGAIN};
+use ringfort_base::{checksum, time};
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort_proto::diagnostics::dates;
+use ringfort_store::crashes::Crashes;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::{data_dir, identity};
 
 /// Tells the others, as far as the directory says who this node is and whom to tell, and no other process has it: that one
 /// runs, whatever somebody starts beside it. Returns after [`COURIER_BUDGET`] at the latest.
@@ -87,12 +87,12 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
 
 #[cfg(test)]
 mod tests {
-    use crate::base::exit::Exit;
-    use crate::base::id::NodeId;
-    use crate::node::diagnostics::crashes::courier::PeerList;
-    use crate::proto::diagnostics::crash::Report;
-    use crate::store::crashes::Crashes;
-    use crate::store::{data_dir, identity};
+    use crate::diagnostics::crashes::courier::PeerList;
+    use ringfort_base::exit::Exit;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::diagnostics::crash::Report;
+    use ringfort_store::crashes::Crashes;
+    use ringfort_store::{data_dir, identity};
 
     #[test]
     fn a_refusal_is_told_once_for_a_reason_also_where_nothing_can_be_kept() {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::proto::diagnostics::crash::filter::Search;
-use crate::proto::diagnostics::crash::{CrashId, Kind, Report, Short};
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use crate::Node;
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::filter::Search;
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 
 /// Reports that are shown at most: those of every node of a large cluster.
 const SHOWN_MAX: usize = 5000;
@@ -57,7 +57,7 @@ pub struct CrashQuery {
 
 impl CrashQuery {
     /// Whether it is meant, but for what its report says.
-    pub(in crate::node) fn takes(&self, crash: &Short) -> bool {
+    pub(crate) fn takes(&self, crash: &Short) -> bool {
         let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
         self.kind.is_none_or(|kind| crash.kind == kind)
             && self.node.as_ref().is_none_or(|node| crash.name == *node || crash.node.to_string() == *node)

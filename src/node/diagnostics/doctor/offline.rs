@@ -7,30 +7,30 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::limits::DISK_RESERVE_BYTES;
-use crate::base::{rng, time};
-use crate::control::consensus::Consensus;
-use crate::control::group::Group;
-use crate::control::lane::Nobody;
-use crate::control::{group, recover};
-use crate::node::diagnostics::doctor::{Check, DamagedKey, Examination, Tally};
-use crate::proto::access::audit::{By, Via};
-use crate::proto::control::{Command, State};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
-use crate::store::data_dir::{DataDir, DataDirError};
-use crate::store::disk::FsDisk;
-use crate::store::identity::Identity;
-use crate::store::index::fjall::FjallIndex;
-use crate::store::index::{Change, Index, IndexError, salvage};
-use crate::store::journal::recovery::Birth;
-use crate::store::journal::{JournalError, Report, recovery, salvage as journal_salvage};
-use crate::store::marks::{Marks, MarksError, MarksFile};
-use crate::store::partition::open::SIZES;
-use crate::store::partition::record;
-use crate::store::partition::record::Record;
-use crate::store::{identity, space};
+use crate::diagnostics::doctor::{Check, DamagedKey, Examination, Tally};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::DISK_RESERVE_BYTES;
+use ringfort_base::{rng, time};
+use ringfort_control::consensus::Consensus;
+use ringfort_control::group::Group;
+use ringfort_control::lane::Nobody;
+use ringfort_control::{group, recover};
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_store::data_dir::{DataDir, DataDirError};
+use ringfort_store::disk::FsDisk;
+use ringfort_store::identity::Identity;
+use ringfort_store::index::fjall::FjallIndex;
+use ringfort_store::index::{Change, Index, IndexError, salvage};
+use ringfort_store::journal::recovery::Birth;
+use ringfort_store::journal::{JournalError, Report, recovery, salvage as journal_salvage};
+use ringfort_store::marks::{Marks, MarksError, MarksFile};
+use ringfort_store::partition::open::SIZES;
+use ringfort_store::partition::record;
+use ringfort_store::partition::record::Record;
+use ringfort_store::{identity, space};
 
 /// What an operator types to go on without what is lost.
 pub const CONFIRMATION: &str = "accept loss";
@@ -47,13 +47,13 @@ pub enum OfflineError {
     Failed(String),
 }
 
-pub(in crate::node) fn failed(error: impl std::fmt::Display) -> OfflineError {
+pub(crate) fn failed(error: impl std::fmt::Display) -> OfflineError {
     OfflineError::Failed(error.to_string())
 }
 
 /// What an examination comes upon.
 #[derive(Debug)]
-pub(in crate::node) enum CheckStep<'a> {
+pub(crate) enum CheckStep<'a> {
     /// It goes on with this part.
     Begins(&'static str),
     /// A group or an object was read.
@@ -62,7 +62,7 @@ pub(in crate::node) enum CheckStep<'a> {
 }
 
 /// Who watches an examination; a break ends it before long.
-pub(in crate::node) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
+pub(crate) type Watch<'a> = dyn FnMut(CheckStep<'_>) -> ControlFlow<()> + 'a;
 
 /// Checks a data directory. Changes nothing.
 ///
@@ -74,7 +74,7 @@ pub fn examine(data: &Path) -> Result<Examination, OfflineError> {
 }
 
 /// The same for whoever holds the lock.
-pub(in crate::node) fn examine_held(data: &Path, watch: &mut Watch<'_>) -> Examination {
+pub(crate) fn examine_held(data: &Path, watch: &mut Watch<'_>) -> Examination {
     let mut examining = Examining { watch, checks: Vec::new(), stopped: false };
     let damaged = examining.run(data);
     if examining.stopped {
@@ -167,7 +167,7 @@ impl Examining<'_, '_> {
 }
 
 /// Takes the directory's lock; a directory without a node is not made into one.
-pub(in crate::node) fn hold(data: &Path) -> Result<DataDir, OfflineError> {
+pub(crate) fn hold(data: &Path) -> Result<DataDir, OfflineError> {
     if !data.join("identity").exists() {
         return Err(OfflineError::Failed(format!("there is no node in {}", data.display())));
     }
@@ -260,13 +260,13 @@ fn birth(identity: &Identity) -> Result<Birth, OfflineError> {
 }
 
 /// A name beside a directory that is not taken.
-pub(in crate::node) fn free_name(dir: &Path) -> std::path::PathBuf {
+pub(crate) fn free_name(dir: &Path) -> std::path::PathBuf {
     let name = |n: u32| dir.with_extension(format!("lost-{n}"));
     (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0))
 }
 
 /// Puts every whole group into the index, then begins a new journal of the next generation.
-pub(in crate::node) fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>, OfflineError> {
+pub(crate) fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>, OfflineError> {
     let journal = dir.sub("journal");
     let salvaged = journal_salvage::read(&Arc::new(FsDisk::new(journal.clone()))).map_err(failed)?;
     let opened = salvage::open(&dir.sub("index")).map_err(failed)?;

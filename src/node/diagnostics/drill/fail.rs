@@ -7,10 +7,10 @@ use std::thread;
 
 use parking_lot::Mutex;
 
-use crate::base::id::NodeId;
-use crate::base::{exit, memory};
-use crate::node::diagnostics::inside::procfs::Group;
-use crate::node::worker;
+use crate::diagnostics::inside::procfs::Group;
+use crate::worker;
+use ringfort_base::id::NodeId;
+use ringfort_base::{exit, memory};
 
 /// Tasks that wait for the lock: more than a runtime has threads.
 const BLOCKED_TASKS: usize = 1024;
@@ -171,7 +171,7 @@ fn take_all() {
 #[cfg(test)]
 mod tests {
     use super::{Failure, Failures, named};
-    use crate::base::id::NodeId;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn only_the_named_node_fails_and_not_for_what_stood_there_before() {

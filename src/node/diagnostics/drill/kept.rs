@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use crate::base::limits::CUT_FILE_EVERY;
-use crate::node::diagnostics::drill::{CUT_FILE, read};
-use crate::node::worker;
+use crate::diagnostics::drill::{CUT_FILE, read};
+use crate::worker;
+use ringfort_base::limits::CUT_FILE_EVERY;
 
 /// The word.
 const WORD: &str = "panic-kept";

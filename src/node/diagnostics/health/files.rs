@@ -1,9 +1,9 @@
 //! Detects files that were removed under a running node. The node still has their content until it stops.
 
-use crate::node::{Node, worker};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Finding, Subject};
-use crate::store::roots::Taken;
+use crate::{Node, worker};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_store::roots::Taken;
 
 impl Node {
     pub(super) async fn check_files(&self) {
@@ -32,7 +32,7 @@ impl Node {
     }
 
     /// A file that is gone while the directories are there.
-    pub(in crate::node) fn file_taken(&self) -> Option<Finding> {
+    pub(crate) fn file_taken(&self) -> Option<Finding> {
         let health = self.health();
         if health.gone.is_some() {
             return None;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::time;
-use crate::net::half_open;
-use crate::net::peer::trouble::Kind;
-use crate::node::Node;
+use crate::Node;
+use ringfort_base::time;
+use ringfort_net::half_open;
+use ringfort_net::peer::trouble::Kind;
 
 /// Another node, from here.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

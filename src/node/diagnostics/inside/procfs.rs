@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-use crate::base::limits::CRASH_ROWS;
-use crate::proto::diagnostics::crash::Memory;
+use ringfort_base::limits::CRASH_ROWS;
+use ringfort_proto::diagnostics::crash::Memory;
 
 /// Bytes of one of these files.
 const FILE_BYTES_MAX: u64 = 64 * 1024;

@@ -8,12 +8,13 @@ use tracing::{Event, Subscriber, span};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::base::id::NodeId;
-use crate::base::limits::LOG_FIELD_BYTES_MAX;
-use crate::node::diagnostics::logs::Logs;
-use crate::proto::diagnostics::flood::Verdict;
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Level, Record, text};
+use crate::diagnostics::logs::Logs;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::LOG_FIELD_BYTES_MAX;
+use ringfort_base::module_name;
+use ringfort_proto::diagnostics::flood::Verdict;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::logline::{Level, Record, text};
 
 /// Names of fields that are not written, whatever is in them.
 const NEVER: [&str; 14] = [
@@ -81,7 +82,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
             said.unwrap_or_else(|| span.name().to_owned())
         });
         let spans: Vec<String> = spans.collect();
-        let mut shown = format!("{}: ", text::one_line(metadata.target()));
+        let target = module_name::for_users(metadata.target());
+        let mut shown = format!("{}: ", text::one_line(&target));
         spans.iter().for_each(|span| shown.push_str(&format!("{}: ", text::one_line(span))));
         shown.push_str(&text::lines(&words.message));
         shown.push_str(&words.shown);
@@ -90,7 +92,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
             node: NodeId(0),
             n: 0,
             level: level(*metadata.level()),
-            target: metadata.target().to_owned(),
+            target,
             message: words.message,
             fields: words.fields,
             spans,

@@ -6,25 +6,25 @@ use std::collections::BTreeMap;
 use futures_util::future;
 use serde::Serialize;
 
-use crate::base::codec::Blob;
-use crate::base::id::NodeId;
-use crate::base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES, LOG_SEARCH_BUDGET};
-use crate::base::time;
-use crate::node::access::Caller;
-use crate::node::diagnostics::logs;
-use crate::node::diagnostics::logs::{LevelError, Logs};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
-use crate::proto::access::audit::Via;
-use crate::proto::control::Command;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
-use crate::proto::diagnostics::logline::filter::{Filter, Search, SearchError};
-use crate::proto::diagnostics::logline::merge::{Direction, Part};
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Key, Level, Record, merge, text};
-use crate::proto::diagnostics::{dates, logline};
-use crate::store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
+use crate::access::Caller;
+use crate::diagnostics::logs;
+use crate::diagnostics::logs::{LevelError, Logs};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES, LOG_SEARCH_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
+use ringfort_proto::diagnostics::logline::filter::{Filter, Search, SearchError};
+use ringfort_proto::diagnostics::logline::merge::{Direction, Part};
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::logline::{Key, Level, Record, merge, text};
+use ringfort_proto::diagnostics::{dates, logline};
+use ringfort_store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
 /// What is asked of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,12 +121,12 @@ impl Node {
     }
 
     /// A stamp for what this node says to another one now.
-    pub(in crate::node) fn stamp(&self) -> u64 {
+    pub(crate) fn stamp(&self) -> u64 {
         self.logs().map_or(0, |logs| logs.stamp().0)
     }
 
     /// Another node said something then: what is logged here from now on is later.
-    pub(in crate::node) fn hear_stamp(&self, stamp: u64) {
+    pub(crate) fn hear_stamp(&self, stamp: u64) {
         if let Some(logs) = self.logs() {
             logs.hear(Stamp(stamp));
         }
@@ -215,7 +215,7 @@ impl Node {
     }
 
     /// Looks through a book here.
-    pub(in crate::node::diagnostics) async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
+    pub(in crate::diagnostics) async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.of {
             Some(node) => self.box_of(node, logs::LOG_DIR),
             None => self.blackbox_dir().join(logs::LOG_DIR),
@@ -271,12 +271,7 @@ impl Node {
         Ok(future::join_all(asked).await.into_iter().flatten().collect())
     }
 
-    pub(in crate::node::diagnostics) fn set_level_here(
-        &self,
-        target: &str,
-        level: Level,
-        for_ms: u64,
-    ) -> DiagnosisResponse {
+    pub(in crate::diagnostics) fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
         let Some(logs) = self.logs() else { return DiagnosisResponse::Nothing };
         match logs.raise(target, level, for_ms) {
             Ok(raised) => {
@@ -303,7 +298,7 @@ pub enum LevelOrderError {
 /// See [`find`].
 const LOOKING: &str = "looking through the log";
 
-pub(in crate::node) fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
+pub(crate) fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
     let filter = Filter::new(request.search.clone(), request.after, request.before);
     let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
     let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
@@ -318,7 +313,7 @@ pub(in crate::node) fn find(reader: &Reader, request: &LinesRequest) -> std::io:
         marks: filter.marks(),
         lines_max: usize::try_from(request.lines_max)
             .unwrap_or(usize::MAX)
-            .min(crate::base::limits::BOOK_PAGE_LINES_MAX),
+            .min(ringfort_base::limits::BOOK_PAGE_LINES_MAX),
         bytes_max: BOOK_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };

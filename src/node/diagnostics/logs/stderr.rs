@@ -13,7 +13,7 @@ use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-use crate::base::limits::SHOWN_PATIENCE_MS;
+use ringfort_base::limits::SHOWN_PATIENCE_MS;
 
 /// Who shows lines.
 #[derive(Debug)]

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{MAIL_ALARMS_PER_HOUR, MAIL_KEPT};
-use crate::base::time;
-use crate::proto::diagnostics::crash::{CrashId, Short};
-use crate::proto::diagnostics::dates;
-use crate::store::data_dir;
+use ringfort_base::limits::{MAIL_ALARMS_PER_HOUR, MAIL_KEPT};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::{CrashId, Short};
+use ringfort_proto::diagnostics::dates;
+use ringfort_store::data_dir;
 
 /// Beside the mails that wait.
 const FILE: &str = "ledger.json";
@@ -70,9 +70,9 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::{FILE, Ledger};
-    use crate::base::id::NodeId;
-    use crate::base::time;
-    use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_base::id::NodeId;
+    use ringfort_base::time;
+    use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 
     #[test]
     fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {

@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::base::limits::MAIL_KEPT;
-use crate::base::time;
-use crate::proto::cluster::clock::Time;
-use crate::proto::diagnostics::dates;
+use ringfort_base::limits::MAIL_KEPT;
+use ringfort_base::time;
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::diagnostics::dates;
 
 /// The oldest first. A jump of the clock makes no mail old. Blocks.
 pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathBuf> {
@@ -41,7 +41,7 @@ fn set_queued(path: &Path, at_ms: u64) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::{set_queued, waiting};
-    use crate::proto::cluster::clock::{Clock, Reading, Time};
+    use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 
     const DAY: u64 = 86_400_000;
     const NOW: u64 = 21_000 * DAY;

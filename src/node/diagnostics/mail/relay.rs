@@ -11,9 +11,9 @@ use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 
 use super::MailOptions;
-use crate::net::resolve;
-use crate::node::update::download;
-use crate::node::worker;
+use crate::update::download;
+use crate::worker;
+use ringfort_net::resolve;
 
 /// For each answer before the mail itself. Giving up there is safe, and alarms wait behind a relay that stalls.
 pub(super) const COMMAND_PATIENCE: Duration = Duration::from_secs(30);
@@ -88,7 +88,7 @@ impl Drop for Relay {
 
 impl MailOptions {
     /// Blocks.
-    pub(in crate::node::diagnostics) fn password(&self) -> Result<Option<String>, String> {
+    pub(in crate::diagnostics) fn password(&self) -> Result<Option<String>, String> {
         let Some(file) = &self.password_file else { return Ok(None) };
         let text = fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
         Ok(Some(text.lines().next().unwrap_or_default().to_owned()))

@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use super::Rescue;
 use super::look::Overview;
-use crate::base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
-use crate::node::diagnostics::bundle::{Bundle, BundleOptions, pack_files};
-use crate::node::diagnostics::crashes::view::CrashQuery;
-use crate::node::diagnostics::logs::merged::LogQuery;
-use crate::node::error::NodeError;
-use crate::node::worker;
+use crate::diagnostics::bundle::{Bundle, BundleOptions, pack_files};
+use crate::diagnostics::crashes::view::CrashQuery;
+use crate::diagnostics::logs::merged::LogQuery;
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 
 impl Rescue {
     /// Makes one.

@@ -1,4 +1,4 @@
-//! Runs [`crate::node::diagnostics::doctor::offline`] over all stored data when an operator asks. The check has its own
+//! Runs [`crate::diagnostics::doctor::offline`] over all stored data when an operator asks. The check has its own
 //! thread and a time limit, and reports its progress. It changes nothing.
 
 use std::ops::ControlFlow;
@@ -10,12 +10,12 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
-use crate::base::limits::RESCUE_EXAMINE_MAX;
-use crate::base::time;
-use crate::node::diagnostics::doctor::offline::CheckStep;
-use crate::node::diagnostics::doctor::{Check, DamagedKey, Examination, offline};
-use crate::node::worker;
-use crate::store::data_dir;
+use crate::diagnostics::doctor::offline::CheckStep;
+use crate::diagnostics::doctor::{Check, DamagedKey, Examination, offline};
+use crate::worker;
+use ringfort_base::limits::RESCUE_EXAMINE_MAX;
+use ringfort_base::time;
+use ringfort_store::data_dir;
 
 /// What is known of an examination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -128,10 +128,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::Examining;
-    use crate::node::diagnostics::doctor::offline::CheckStep;
-    use crate::node::diagnostics::doctor::{Verdict, offline};
-    use crate::node::open;
-    use crate::node::open::NodeOptions;
+    use crate::diagnostics::doctor::offline::CheckStep;
+    use crate::diagnostics::doctor::{Verdict, offline};
+    use crate::open;
+    use crate::open::NodeOptions;
 
     async fn stopped_node(data: &Path) {
         let options = NodeOptions {
@@ -161,7 +161,7 @@ mod tests {
         let data = dir.path().join("data");
         stopped_node(&data).await;
         let all = offline::examine_held(&data, &mut |_seen| ControlFlow::Continue(()));
-        let names = |examination: &crate::node::diagnostics::doctor::Examination| {
+        let names = |examination: &crate::diagnostics::doctor::Examination| {
             examination.checks.iter().map(|check| check.name).collect::<Vec<_>>()
         };
         assert_eq!(names(&all), ["identity", "disk", "control", "journal", "marks", "objects"]);

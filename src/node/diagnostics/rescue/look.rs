@@ -6,26 +6,26 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use crate::base::id::NodeId;
-use crate::base::limits::{CRASH_SEARCH_BUDGET, RESCUE_LOG_LINES, RESCUE_ROOM_BYTES, RESCUE_ROOM_GAIN_BYTES};
-use crate::base::{release, time};
-use crate::node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
-use crate::node::diagnostics::doctor::Check;
-use crate::node::diagnostics::logs::merged;
-use crate::node::diagnostics::logs::merged::{LineView, LogPage, LogQuery};
-use crate::node::diagnostics::{blackbox, logs};
-use crate::node::error::NodeError;
-use crate::proto::diagnostics::crash::filter::Filter;
-use crate::proto::diagnostics::crash::{Kind, Short};
-use crate::proto::diagnostics::diagnosis::LinesRequest;
-use crate::proto::diagnostics::logline::merge::Direction;
-use crate::proto::diagnostics::logline::{Record, text};
-use crate::proto::diagnostics::rescue::{Cause, LastEnd, RescueHandover};
-use crate::store::crashes::Crashes;
-use crate::store::data_dir::DataDirError;
-use crate::store::identity::{Identity, operators};
-use crate::store::space::Space;
-use crate::store::{data_dir, identity, space};
+use crate::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
+use crate::diagnostics::doctor::Check;
+use crate::diagnostics::logs::merged;
+use crate::diagnostics::logs::merged::{LineView, LogPage, LogQuery};
+use crate::diagnostics::{blackbox, logs};
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CRASH_SEARCH_BUDGET, RESCUE_LOG_LINES, RESCUE_ROOM_BYTES, RESCUE_ROOM_GAIN_BYTES};
+use ringfort_base::{release, time};
+use ringfort_proto::diagnostics::crash::filter::Filter;
+use ringfort_proto::diagnostics::crash::{Kind, Short};
+use ringfort_proto::diagnostics::diagnosis::LinesRequest;
+use ringfort_proto::diagnostics::logline::merge::Direction;
+use ringfort_proto::diagnostics::logline::{Record, text};
+use ringfort_proto::diagnostics::rescue::{Cause, LastEnd, RescueHandover};
+use ringfort_store::crashes::Crashes;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::identity::{Identity, operators};
+use ringfort_store::space::Space;
+use ringfort_store::{data_dir, identity, space};
 
 /// Reports in one view: those of a loop, and some of before.
 const CRASHES_SHOWN: usize = 10;
@@ -320,16 +320,16 @@ mod tests {
     use std::path::Path;
 
     use super::{DataLocation, State};
-    use crate::base::id::NodeId;
-    use crate::node::diagnostics::doctor::Verdict;
-    use crate::node::diagnostics::logs::merged::LogQuery;
-    use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
-    use crate::proto::diagnostics::rescue::RescueHandover;
-    use crate::store::crashes::Crashes;
+    use crate::diagnostics::doctor::Verdict;
+    use crate::diagnostics::logs::merged::LogQuery;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_proto::diagnostics::rescue::RescueHandover;
+    use ringfort_store::crashes::Crashes;
 
     fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
-        let at = crate::base::time::rfc3339(at_ms);
+        let at = ringfort_base::time::rfc3339(at_ms);
         let report = Report { fatal, ..Report::new(id, at, at_ms, kind, "a reason".to_owned()) };
         Crashes::of(data).keep(&report.finish()).unwrap();
     }

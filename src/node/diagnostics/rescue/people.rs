@@ -8,21 +8,21 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, RESCUE_SESSIONS_MAX, SESSION_TTL};
-use crate::base::redact::Redacted;
-use crate::base::{checksum, codec, time};
-use crate::node::access;
-use crate::node::access::Caller;
-use crate::node::access::hasher::Hasher;
-use crate::node::access::session::guard::Guard;
-use crate::node::access::session::{Session, SignInError};
-use crate::node::diagnostics::rescue::Rescue;
-use crate::node::error::NodeError;
-use crate::proto::access::audit::Via;
-use crate::proto::access::scope::Scope;
-use crate::proto::control::SessionKey;
-use crate::store::identity::operators;
-use crate::store::identity::operators::Operator;
+use crate::access;
+use crate::access::Caller;
+use crate::access::hasher::Hasher;
+use crate::access::session::guard::Guard;
+use crate::access::session::{Session, SignInError};
+use crate::diagnostics::rescue::Rescue;
+use crate::error::NodeError;
+use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, RESCUE_SESSIONS_MAX, SESSION_TTL};
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::SessionKey;
+use ringfort_store::identity::operators;
+use ringfort_store::identity::operators::Operator;
 
 /// What is kept in memory for those who want in.
 pub(super) struct People {
@@ -147,14 +147,14 @@ mod tests {
     use std::path::Path;
 
     use super::RESCUE_SESSIONS_MAX;
-    use crate::base::redact::Redacted;
-    use crate::node::access::hasher::Hasher;
-    use crate::node::access::session::SignInError;
-    use crate::node::diagnostics::rescue::{Rescue, RescueOptions};
-    use crate::proto::access::scope::{Need, Scope};
-    use crate::proto::diagnostics::rescue::RescueHandover;
-    use crate::store::identity::operators;
-    use crate::store::identity::operators::Operator;
+    use crate::access::hasher::Hasher;
+    use crate::access::session::SignInError;
+    use crate::diagnostics::rescue::{Rescue, RescueOptions};
+    use ringfort_base::redact::Redacted;
+    use ringfort_proto::access::scope::{Need, Scope};
+    use ringfort_proto::diagnostics::rescue::RescueHandover;
+    use ringfort_store::identity::operators;
+    use ringfort_store::identity::operators::Operator;
 
     fn rescue(data: &Path) -> Rescue {
         let (name, names, told) = ("n1".to_owned(), Vec::new(), RescueHandover::default());

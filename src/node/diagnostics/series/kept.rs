@@ -8,10 +8,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::{codec, time};
-use crate::node::diagnostics::series::{Sample, Series};
-use crate::node::error::NodeError;
-use crate::node::{Node, worker};
+use crate::diagnostics::series::{Sample, Series};
+use crate::error::NodeError;
+use crate::{Node, worker};
+use ringfort_base::{codec, time};
 
 /// The file, and the one that is being written.
 const NAMES: (&str, &str) = ("history", "history.next");

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::flight::CrashContext;
-use crate::base::time;
-use crate::node::diagnostics::crashes::classify;
-use crate::node::diagnostics::inside::procfs;
-use crate::proto::diagnostics::crash::{Kind, Report, UNNOTED};
-use crate::store::crashes::Crashes;
-use crate::store::identity::Identity;
-use crate::store::{data_dir, identity};
+use crate::diagnostics::crashes::classify;
+use crate::diagnostics::inside::procfs;
+use ringfort_base::flight::CrashContext;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::{Kind, Report, UNNOTED};
+use ringfort_store::crashes::Crashes;
+use ringfort_store::identity::Identity;
+use ringfort_store::{data_dir, identity};
 
 /// Bytes of the file: a few numbers.
 const BYTES_MAX: u64 = 4096;
@@ -117,10 +117,10 @@ fn report(before: &Running, data: &Path) -> Option<Report> {
 #[cfg(test)]
 mod tests {
     use super::Marker;
-    use crate::node::diagnostics::inside::procfs;
-    use crate::proto::diagnostics::crash::Kind;
-    use crate::store::crashes::Crashes;
-    use crate::store::identity;
+    use crate::diagnostics::inside::procfs;
+    use ringfort_proto::diagnostics::crash::Kind;
+    use ringfort_store::crashes::Crashes;
+    use ringfort_store::identity;
 
     #[test]
     fn a_run_that_was_never_ended_is_reported_once_and_says_whether_the_machine_restarted() {

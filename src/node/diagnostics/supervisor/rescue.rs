@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
-use crate::base::exit::Exit;
-use crate::base::limits::{RESCUE_RETRY, RESCUE_STOP, WATCH_TICK};
-use crate::base::{program, time};
-use crate::node::diagnostics::rescue::{AGAIN, RESCUE};
-use crate::node::diagnostics::supervisor::{Supervisor, WORKER_OF};
-use crate::proto::diagnostics::rescue;
-use crate::proto::diagnostics::rescue::RescueHandover;
-use crate::store::data_dir;
-use crate::store::data_dir::DataDirError;
+use crate::diagnostics::rescue::{AGAIN, RESCUE};
+use crate::diagnostics::supervisor::{Supervisor, WORKER_OF};
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::{RESCUE_RETRY, RESCUE_STOP, WATCH_TICK};
+use ringfort_base::{program, time};
+use ringfort_proto::diagnostics::rescue;
+use ringfort_proto::diagnostics::rescue::RescueHandover;
+use ringfort_store::data_dir;
+use ringfort_store::data_dir::DataDirError;
 
 /// How a rescue console ended.
 enum End {

@@ -3,7 +3,7 @@
 use sd_notify::NotifyState;
 use tokio::task::JoinHandle;
 
-use crate::node::worker;
+use crate::worker;
 
 /// Requests are answered from now on, by a worker or by a rescue console.
 pub fn is_ready() {

@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::base::flight::{CrashBuffer, CrashContext, Stage};
-use crate::base::id::NodeId;
-use crate::base::limits::ABORT_PATIENCE;
-use crate::base::{file_size, flight, time};
-use crate::node::diagnostics::crashes::classify;
-use crate::node::diagnostics::crashes::classify::Findings;
-use crate::node::diagnostics::inside::procfs;
-use crate::node::diagnostics::inside::procfs::Group;
-use crate::node::diagnostics::logs::Logs;
-use crate::proto::diagnostics::crash::{Disk, Kind, Memory, Report};
-use crate::proto::diagnostics::rescue::LastEnd;
-use crate::proto::diagnostics::watchdog::Watchdog;
-use crate::store::crashes::Crashes;
-use crate::store::{data_dir, identity, space};
+use crate::diagnostics::crashes::classify;
+use crate::diagnostics::crashes::classify::Findings;
+use crate::diagnostics::inside::procfs;
+use crate::diagnostics::inside::procfs::Group;
+use crate::diagnostics::logs::Logs;
+use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ABORT_PATIENCE;
+use ringfort_base::{file_size, flight, time};
+use ringfort_proto::diagnostics::crash::{Disk, Kind, Memory, Report};
+use ringfort_proto::diagnostics::rescue::LastEnd;
+use ringfort_proto::diagnostics::watchdog::Watchdog;
+use ringfort_store::crashes::Crashes;
+use ringfort_store::{data_dir, identity, space};
 
 /// Of so many looks one goes to what the worker uses: every two seconds.
 const VITALS_EVERY: u32 = 8;

@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::base::id::NodeId;
-use crate::base::time;
-use crate::node::Node;
-use crate::node::access::Caller;
-use crate::node::cluster::members::Sight;
-use crate::node::cluster::view::draw;
-use crate::node::error::NodeError;
-use crate::node::kv::backup::format::BucketHead;
-use crate::node::kv::backup::refused;
-use crate::proto::cluster::member::view::Status;
-use crate::proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
-use crate::proto::control::{Applied, Bucket, Command};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::kv::bucket::Definition;
+use crate::Node;
+use crate::access::Caller;
+use crate::cluster::members::Sight;
+use crate::cluster::view::draw;
+use crate::error::NodeError;
+use crate::kv::backup::format::BucketHead;
+use crate::kv::backup::refused;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
+use ringfort_proto::control::{Applied, Bucket, Command};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::kv::bucket::Definition;
 
 /// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);

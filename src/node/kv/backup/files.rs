@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::Path;
 use std::{fs, io};
 
-use crate::base::time;
-use crate::node::Who;
-use crate::node::kv::backup::BackupFile;
-use crate::node::kv::backup::format::{Line, Part, Reader};
-use crate::proto::kv::backup;
-use crate::proto::kv::backup::{Saved, Schedule};
+use crate::Who;
+use crate::kv::backup::BackupFile;
+use crate::kv::backup::format::{Line, Part, Reader};
+use ringfort_base::time;
+use ringfort_proto::kv::backup;
+use ringfort_proto::kv::backup::{Saved, Schedule};
 
 /// All backups in a directory with their times, the newest first.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {

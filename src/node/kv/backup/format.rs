@@ -17,14 +17,14 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
-use crate::base::checksum::Running;
-use crate::base::limits::EXPORTED_LINE_BYTES_MAX;
-use crate::base::{codec, compressed};
-use crate::proto::control::members::LayoutCommit;
-use crate::proto::control::{Token, User};
-use crate::proto::kv::bucket::Definition;
-use crate::proto::tasks::definition::Document;
-use crate::proto::tasks::state::Task;
+use ringfort_base::checksum::Running;
+use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
+use ringfort_base::{codec, compressed};
+use ringfort_proto::control::members::LayoutCommit;
+use ringfort_proto::control::{Token, User};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::tasks::definition::Document;
+use ringfort_proto::tasks::state::Task;
 
 /// The only format so far.
 pub const FORMAT: u32 = 1;

@@ -11,17 +11,17 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::base::limits::BACKUP_TICK;
-use crate::base::time;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::backup::claim::Attempts;
-use crate::node::kv::backup::{BackupFile, files};
-use crate::node::kv::export::Pieces;
-use crate::node::{Node, worker};
-use crate::proto::control::Command;
-use crate::proto::kv::backup;
-use crate::proto::kv::backup::Schedule;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::kv::backup::claim::Attempts;
+use crate::kv::backup::{BackupFile, files};
+use crate::kv::export::Pieces;
+use crate::{Node, worker};
+use ringfort_base::limits::BACKUP_TICK;
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::backup;
+use ringfort_proto::kv::backup::Schedule;
 
 const KEEPING: &str = "keeping a backup";
 /// Bytes read at a time.
@@ -35,7 +35,7 @@ pub struct Backups {
     failed: Mutex<Option<String>>,
     /// When this node last owed no backup, by the steady clock.
     good_ms: AtomicU64,
-    pub(in crate::node) attempts: Attempts,
+    pub(crate) attempts: Attempts,
 }
 
 impl Backups {
@@ -133,7 +133,7 @@ impl Node {
     }
 
     /// Why this node has no good backup of late, where it should have one.
-    pub(in crate::node) fn lacks_backup(&self) -> Option<(PathBuf, String)> {
+    pub(crate) fn lacks_backup(&self) -> Option<(PathBuf, String)> {
         let Backups { schedule, failed, good_ms, .. } = &self.0.backups;
         let schedule = schedule.as_ref()?;
         let failed = failed.lock().clone();

@@ -8,21 +8,21 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use crate::base::time;
-use crate::node::access::Caller;
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::node::kv::backup::claim::Claim;
-use crate::node::kv::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
-use crate::node::kv::backup::refused;
-use crate::node::kv::import;
-use crate::node::kv::import::row_write::ExistingRow;
-use crate::node::kv::import::storing::{Progress, Storing};
-use crate::node::kv::import::{ImportProgress, ImportReport, exported};
-use crate::node::{Node, worker};
-use crate::proto::control::members::Change;
-use crate::proto::control::{Bucket, Command, Refused, restore};
-use crate::proto::kv::key::check_bucket_name;
+use crate::access::Caller;
+use crate::error::NodeError;
+use crate::kv::admission::Permit;
+use crate::kv::backup::claim::Claim;
+use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::kv::backup::refused;
+use crate::kv::import;
+use crate::kv::import::row_write::ExistingRow;
+use crate::kv::import::storing::{Progress, Storing};
+use crate::kv::import::{ImportProgress, ImportReport, exported};
+use crate::{Node, worker};
+use ringfort_base::time;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::control::{Bucket, Command, Refused, restore};
+use ringfort_proto::kv::key::check_bucket_name;
 
 /// What is wanted of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use crate::base::id::OpId;
-use crate::base::limits::ANSWERS_KEPT_MAX;
-use crate::node::kv::coordinator::Done;
+use crate::kv::coordinator::Done;
+use ringfort_base::id::OpId;
+use ringfort_base::limits::ANSWERS_KEPT_MAX;
 
 /// The latest answers of this node, the oldest first.
 #[derive(Default)]
-pub(in crate::node) struct Answered(Mutex<VecDeque<(OpId, Done)>>);
+pub(crate) struct Answered(Mutex<VecDeque<(OpId, Done)>>);
 
 impl Answered {
     /// Keeps an answer. The oldest one goes where there are too many.
@@ -33,11 +33,11 @@ impl Answered {
 #[cfg(test)]
 mod tests {
     use super::Answered;
-    use crate::base::id::OpId;
-    use crate::base::limits::ANSWERS_KEPT_MAX;
-    use crate::node::kv::coordinator::Done;
-    use crate::proto::kv::causal::Context;
-    use crate::proto::kv::object::Stamp;
+    use crate::kv::coordinator::Done;
+    use ringfort_base::id::OpId;
+    use ringfort_base::limits::ANSWERS_KEPT_MAX;
+    use ringfort_proto::kv::causal::Context;
+    use ringfort_proto::kv::object::Stamp;
 
     #[test]
     fn the_latest_answers_are_kept() {

@@ -4,16 +4,16 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES};
-use crate::base::time;
-use crate::node::cluster::view::{Lane, Waiting, now_ms};
-use crate::node::kv::coordinator::batcher::Turn;
-use crate::node::kv::coordinator::timer::Timer;
-use crate::node::kv::coordinator::write::{Event, Run, Step};
-use crate::node::{Node, worker};
-use crate::proto::kv::quorum::Owners;
-use crate::proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
-use crate::store::partition::Pending;
+use crate::cluster::view::{Lane, Waiting, now_ms};
+use crate::kv::coordinator::batcher::Turn;
+use crate::kv::coordinator::timer::Timer;
+use crate::kv::coordinator::write::{Event, Run, Step};
+use crate::{Node, worker};
+use ringfort_base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES};
+use ringfort_base::time;
+use ringfort_proto::kv::quorum::Owners;
+use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_store::partition::Pending;
 
 impl Node {
     /// Drives a write to its end, also past its answer and when its client has gone.
@@ -166,10 +166,10 @@ async fn synced(syncs: Vec<(usize, u32, Option<Pending>)>) -> Vec<(usize, Event)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::{BucketId, NodeId};
-    use crate::proto::kv::key::{IndexKey, Key};
-    use crate::proto::kv::object::Object;
-    use crate::proto::message::{Sealed, WireKey};
+    use ringfort_base::id::{BucketId, NodeId};
+    use ringfort_proto::kv::key::{IndexKey, Key};
+    use ringfort_proto::kv::object::Object;
+    use ringfort_proto::message::{Sealed, WireKey};
 
     /// The writes in each message, where a message has room for so many merges.
     fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {

@@ -5,12 +5,12 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::base::limits::{WRITE_BATCH_WAIT_MAX, WRITE_BATCHES_AT_ONCE};
+use ringfort_base::limits::{WRITE_BATCH_WAIT_MAX, WRITE_BATCHES_AT_ONCE};
 
 /// `None` once the batch has started.
 type Open<T> = Mutex<Option<Vec<T>>>;
 
-pub(in crate::node) struct Batcher<T> {
+pub(crate) struct Batcher<T> {
     /// The claim owns the writes. A runtime that ends drops them with its task, so no thread waits for their answers.
     next: Mutex<Weak<Open<T>>>,
     turns: Arc<Semaphore>,

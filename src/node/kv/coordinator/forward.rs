@@ -5,15 +5,15 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::base::id::NodeId;
-use crate::base::limits::ANSWER_BUDGET;
-use crate::node::Node;
-use crate::node::cluster::view::{Forwarding, Lane, NotAnswered, View, Waiting, now_ms};
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone};
-use crate::proto::kv::forward;
-use crate::proto::kv::forward::Forward;
-use crate::proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey};
+use crate::Node;
+use crate::cluster::view::{Forwarding, Lane, NotAnswered, View, Waiting, now_ms};
+use crate::error::NodeError;
+use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::kv::forward;
+use ringfort_proto::kv::forward::Forward;
+use ringfort_proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey};
 
 /// What one owner after the other led to.
 enum Round {
@@ -27,7 +27,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError`], as the owner says it.
-    pub(in crate::node) async fn forward(&self, wanted: &WriteRequest) -> Result<Done, NodeError> {
+    pub(crate) async fn forward(&self, wanted: &WriteRequest) -> Result<Done, NodeError> {
         loop {
             let view = self.view();
             match self.forward_by(&view, wanted).await? {
@@ -155,9 +155,9 @@ impl Run<'_> {
 #[cfg(test)]
 mod tests {
     use super::input_of;
-    use crate::proto::kv::forward::Input;
-    use crate::proto::kv::object::apply::Refusal;
-    use crate::proto::message::Failure;
+    use ringfort_proto::kv::forward::Input;
+    use ringfort_proto::kv::object::apply::Refusal;
+    use ringfort_proto::message::Failure;
 
     #[test]
     fn an_owner_with_trouble_of_its_own_is_not_the_last_that_is_asked() {

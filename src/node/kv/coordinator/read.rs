@@ -6,27 +6,27 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::base::id::NodeId;
-use crate::base::limits::ANSWER_BUDGET;
-use crate::node::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator::bucket_gone;
-use crate::node::kv::coordinator::timer::Timer;
-use crate::node::{Node, worker};
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
-use crate::proto::kv::quorum::fanout::Fanout;
-use crate::proto::kv::quorum::read;
-use crate::proto::kv::quorum::read::Read;
-use crate::proto::message::{Request, Response, Sealed, Why, WireKey};
-use crate::store::partition::StoreError;
+use crate::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
+use crate::error::NodeError;
+use crate::kv::coordinator::bucket_gone;
+use crate::kv::coordinator::timer::Timer;
+use crate::{Node, worker};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::quorum::fanout::Fanout;
+use ringfort_proto::kv::quorum::read;
+use ringfort_proto::kv::quorum::read::Read;
+use ringfort_proto::message::{Request, Response, Sealed, Why, WireKey};
+use ringfort_store::partition::StoreError;
 
 /// How many owners a client wants to hear.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(in crate::node) struct Level {
+pub(crate) struct Level {
     /// `?r=`, checked.
-    pub(in crate::node) r: Option<u8>,
-    pub(in crate::node) all: bool,
+    pub(crate) r: Option<u8>,
+    pub(crate) all: bool,
 }
 
 impl Node {
@@ -34,7 +34,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::TooFewOwners`] and others.
-    pub(in crate::node) async fn read_object(
+    pub(crate) async fn read_object(
         &self,
         place: &IndexKey,
         level: Level,
@@ -58,11 +58,7 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::TooFewOwners`] and others.
-    pub(in crate::node) async fn read_one(
-        &self,
-        place: &IndexKey,
-        deadline_ms: u64,
-    ) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(crate) async fn read_one(&self, place: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
         let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
         let assignment = view.assignment(place.partition());

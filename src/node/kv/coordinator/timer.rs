@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Sleep;
 
-use crate::base::time;
-use crate::node::cluster::view::now_ms;
+use crate::cluster::view::now_ms;
+use ringfort_base::time;
 
 #[derive(Default)]
 pub(super) struct Timer(Option<(u64, Pin<Box<Sleep>>)>);

@@ -6,21 +6,21 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::base::id::NodeId;
-use crate::base::pulse;
-use crate::node::Node;
-use crate::node::cluster::view::{View, now_ms};
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator::read::Level;
-use crate::node::kv::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Context, Dot};
-use crate::proto::kv::object::apply::Outcome;
-use crate::proto::kv::object::{Basis, Condition, Object, Stamp, apply};
-use crate::proto::kv::quorum::write::Write;
-use crate::proto::kv::quorum::{Owners, write};
-use crate::proto::message::{Merge, Merged, Sealed, WireKey};
-use crate::store::partition::{Decision, Pending, StoreError};
+use crate::Node;
+use crate::cluster::view::{View, now_ms};
+use crate::error::NodeError;
+use crate::kv::coordinator::read::Level;
+use crate::kv::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
+use ringfort_base::id::NodeId;
+use ringfort_base::pulse;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Context, Dot};
+use ringfort_proto::kv::object::apply::Outcome;
+use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp, apply};
+use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::quorum::{Owners, write};
+use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
+use ringfort_store::partition::{Decision, Pending, StoreError};
 
 /// A write in this node's journal, or on its way there.
 struct CreatedVersion {
@@ -37,20 +37,20 @@ struct CreatedVersion {
 }
 
 /// The answer to a write that is under way.
-pub(in crate::node) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
+pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
 
 impl Node {
     /// Writes as an owner.
     ///
     /// # Errors
     /// [`NodeError`]; [`NodeError::OutcomeUnknown`] where too few owners said in time that they hold it.
-    pub(in crate::node) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
+    pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
         self.bring_what_was_seen(&wanted).await?;
         self.start_write(wanted)?.await.unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Mints the version and starts to replicate it. This node must hold what the write replaces.
-    pub(in crate::node) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
+    pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
         let minted = self.mint(&wanted)?;
         let (tell, told) = oneshot::channel();
         if minted.is_repeat
@@ -169,7 +169,7 @@ pub(super) enum Event {
 }
 
 /// One write under way.
-pub(in crate::node) struct Run {
+pub(crate) struct Run {
     wanted: WriteRequest,
     core: Write,
     /// The view whose rules are counted: what is asked speaks of its epoch.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use crate::base::limits::EXPORT_COLUMNS_MAX;
-use crate::node::error::NodeError;
-use crate::proto::kv::key::Key;
+use crate::error::NodeError;
+use ringfort_base::limits::EXPORT_COLUMNS_MAX;
+use ringfort_proto::kv::key::Key;
 
 /// What a column of keys is called.
 const KEY: &str = "key";

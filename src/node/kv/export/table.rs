@@ -1,8 +1,8 @@
 //! Rows of a CSV export, exactly or as a spreadsheet leaves them alone.
 
-use crate::node::error::NodeError;
-use crate::node::kv::export::columns::Columns;
-use crate::proto::kv::key::Key;
+use crate::error::NodeError;
+use crate::kv::export::columns::Columns;
+use ringfort_proto::kv::key::Key;
 
 /// Letters that a text within a formula may have in Excel.
 const FORMULA_TEXT_MAX: usize = 255;

@@ -13,13 +13,13 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::base::codec::Blob;
-use crate::base::{codec, time};
-use crate::node::kv::import::rows::{Entry, Wrong, fields_of, key_candidates};
-use crate::node::kv::import::text::refused;
-use crate::proto::kv::bucket::Definition;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::{Action, Sibling, check_content_type, coding};
+use crate::kv::import::rows::{Entry, Wrong, fields_of, key_candidates};
+use crate::kv::import::text::refused;
+use ringfort_base::codec::Blob;
+use ringfort_base::{codec, time};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 
 const JSON: &str = "application/json";
 

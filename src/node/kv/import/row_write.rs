@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
-use crate::base::time;
-use crate::node::cluster::view::now_ms;
-use crate::node::error::NodeError;
-use crate::node::kv::coordinator::WriteRequest;
-use crate::node::kv::coordinator::read::Level;
-use crate::node::kv::coordinator::write::PendingWrite;
-use crate::node::{Node, worker};
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::Context;
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::apply::Outcome;
-use crate::proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update, apply};
-use crate::store::partition::{Decision, Pending};
+use crate::cluster::view::now_ms;
+use crate::error::NodeError;
+use crate::kv::coordinator::WriteRequest;
+use crate::kv::coordinator::read::Level;
+use crate::kv::coordinator::write::PendingWrite;
+use crate::{Node, worker};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Context;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Outcome;
+use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update, apply};
+use ringfort_store::partition::{Decision, Pending};
 
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
 
 /// A row on its way to the disks.
-pub(in crate::node) enum RowWrite {
+pub(crate) enum RowWrite {
     /// Nothing to wait for; whether something was written.
     Stored(bool),
     /// This node was the only owner in that epoch.
@@ -38,7 +38,7 @@ pub(in crate::node) enum RowWrite {
 
 impl RowWrite {
     /// What it counts towards the bytes that an import has under way.
-    pub(in crate::node) fn weight(&self, action: &Action) -> usize {
+    pub(crate) fn weight(&self, action: &Action) -> usize {
         let value = if let Action::Put { body, .. } = action { body.0.len() } else { 0 };
         // Even the largest rows share a sync with some others.
         value.min(IMPORT_BYTES_IN_FLIGHT / 8)
@@ -46,7 +46,7 @@ impl RowWrite {
     }
 
     /// Waits for its batch, and starts another try where that failed. Blocks.
-    pub(in crate::node) fn after_first_try(self, node: &Node) -> Result<Self, NodeError> {
+    pub(crate) fn after_first_try(self, node: &Node) -> Result<Self, NodeError> {
         let Self::Batched { pending, wanted } = self else { return Ok(self) };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
             Err(error) if is_transient(&error) => Ok(node.write_row_in_task(wanted, None)),
@@ -55,7 +55,7 @@ impl RowWrite {
     }
 
     /// Returns when it is on enough disks, with whether something was written. Blocks.
-    pub(in crate::node) fn durable_blocking(self, node: &Node) -> Result<bool, NodeError> {
+    pub(crate) fn durable_blocking(self, node: &Node) -> Result<bool, NodeError> {
         match self {
             Self::Stored(stored) => Ok(stored),
             Self::Alone { stored, pending, epoch, wanted } => {
@@ -74,14 +74,14 @@ impl RowWrite {
 
 impl Node {
     /// Waits a while for the index to take a step.
-    pub(in crate::node) fn wait_for_index(&self, a_while: Duration) {
+    pub(crate) fn wait_for_index(&self, a_while: Duration) {
         let progress = self.0.store.progress();
         // Late or failed: the caller looks again, with a deadline of its own.
         let _late = progress.wait_for(progress.applied() + 1, time::mono() + a_while);
     }
 
     /// Stores one row of an import: what is there now is replaced, or left where it is the same already.
-    pub(in crate::node) fn put_row(
+    pub(crate) fn put_row(
         &self,
         bucket: &Bucket,
         key: &Key,

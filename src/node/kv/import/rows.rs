@@ -7,17 +7,17 @@ use std::io::{BufRead, Read};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::base::codec::Blob;
-use crate::base::limits::{
+use crate::kv::import::table::{Fields, Table};
+use crate::kv::import::text::{Encoding, Text, refused};
+use crate::kv::import::values::Values;
+use crate::kv::import::{exported, table};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{
     EXPORTED_LINE_BYTES_MAX, IMPORT_COLUMNS_MAX, IMPORT_HEADER_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX,
 };
-use crate::node::kv::import::table::{Fields, Table};
-use crate::node::kv::import::text::{Encoding, Text, refused};
-use crate::node::kv::import::values::Values;
-use crate::node::kv::import::{exported, table};
-use crate::proto::kv::bucket::Definition;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::Action;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
 
 /// How the rows of a file are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ERRORS_MAX, OPERATION_BUDGET};
-use crate::base::time;
-use crate::node::Node;
-use crate::node::error::NodeError;
-use crate::node::kv::import::row_write::{ExistingRow, RowWrite};
-use crate::node::kv::import::rows::Entry;
-use crate::node::kv::import::{ImportProgress, ImportReport, RowError};
-use crate::proto::control::Bucket;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::key::Key;
-use crate::proto::kv::object::Action;
+use crate::Node;
+use crate::error::NodeError;
+use crate::kv::import::row_write::{ExistingRow, RowWrite};
+use crate::kv::import::rows::Entry;
+use crate::kv::import::{ImportProgress, ImportReport, RowError};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ERRORS_MAX, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
 
 /// Between two words of progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ const INDEX_WAIT: Duration = Duration::from_millis(100);
 type RowText<'t> = &'t dyn Fn() -> String;
 
 /// Tells how far the work has come.
-pub(in crate::node) struct Progress {
+pub(crate) struct Progress {
     to: mpsc::Sender<ImportProgress>,
     done: u64,
     rows: u64,
@@ -34,7 +34,7 @@ pub(in crate::node) struct Progress {
 }
 
 impl Progress {
-    pub(in crate::node) fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
+    pub(crate) fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
         Self { to, done: 0, rows, told: time::mono() }
     }
 
@@ -55,7 +55,7 @@ impl Progress {
 }
 
 /// Stores the entries of one bucket. Blocks.
-pub(in crate::node) struct Storing {
+pub(crate) struct Storing {
     node: Node,
     bucket: Bucket,
     existing: ExistingRow,
@@ -68,7 +68,7 @@ pub(in crate::node) struct Storing {
 }
 
 impl Storing {
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         node: Node,
         bucket: Bucket,
         existing: ExistingRow,
@@ -79,34 +79,34 @@ impl Storing {
     }
 
     /// Waits for the last of them.
-    pub(in crate::node) fn finish(mut self) -> Result<ImportReport, NodeError> {
+    pub(crate) fn finish(mut self) -> Result<ImportReport, NodeError> {
         self.wait_until(0)?;
         Ok(self.report)
     }
 
     /// Goes on with another bucket.
-    pub(in crate::node) fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
+    pub(crate) fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
         self.wait_until(0)?;
         self.bucket = bucket;
         Ok(())
     }
 
     /// A row that is none.
-    pub(in crate::node) fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
+    pub(crate) fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         self.report.rejected += 1;
         self.list(error, text())
     }
 
     /// A row whose key a later one has.
-    pub(in crate::node) fn replaced(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
+    pub(crate) fn replaced(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         self.report.replaced += 1;
         let reason = format!("line {last} has the same key, and the last one counts");
         self.list(RowError { line, column: 1, reason }, text())
     }
 
-    pub(in crate::node) fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
+    pub(crate) fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         let Entry { key, values } = entry;
         let mut values = values.into_iter();

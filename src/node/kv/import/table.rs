@@ -4,8 +4,8 @@
 use std::io;
 use std::io::BufRead;
 
-use crate::base::limits::IMPORT_ROW_BYTES_MAX;
-use crate::node::kv::import::text::refused;
+use crate::kv::import::text::refused;
+use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 /// What may stand between columns.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];

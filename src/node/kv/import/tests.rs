@@ -4,7 +4,7 @@ use std::io::Read;
 
 use super::rows::{Entry, Format, Rows, Shape};
 use super::text::Encoding;
-use crate::proto::kv::object::Action;
+use ringfort_proto::kv::object::Action;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 

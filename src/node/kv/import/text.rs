@@ -6,7 +6,7 @@ use std::io::{BufRead, Read};
 
 use encoding_rs::{Decoder, DecoderResult, UTF_8, UTF_16LE};
 
-use crate::base::compressed;
+use ringfort_base::compressed;
 
 /// Bytes read and decoded at a time.
 const PIECE_BYTES: usize = 64 * 1024;

@@ -6,7 +6,7 @@ use std::io::BufRead;
 
 use serde::de::IgnoredAny;
 
-use crate::node::kv::import::table::Row;
+use crate::kv::import::table::Row;
 
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,37 +5,37 @@ use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::{Bound, ControlFlow};
 
-use crate::base::id::{BucketId, PartitionId};
-use crate::base::limits::{KEY_BYTES_MAX, ROWS_BYTES, ROWS_MAX};
-use crate::node::cluster::view::View;
-use crate::node::error::NodeError;
-use crate::node::kv::list::Range;
-use crate::node::{Node, worker};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::key::IndexKey;
-use crate::proto::kv::object::Object;
-use crate::proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way};
-use crate::proto::message::{Response, Why};
-use crate::store::partition::StoreError;
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use crate::kv::list::Range;
+use crate::{Node, worker};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_BYTES, ROWS_MAX};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way};
+use ringfort_proto::message::{Response, Why};
+use ringfort_store::partition::StoreError;
 
 /// What is walked.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct Part {
-    pub(in crate::node) bucket: BucketId,
-    pub(in crate::node) kind: Kind,
-    pub(in crate::node) partitions: Partitions,
-    pub(in crate::node) range: Range,
-    pub(in crate::node) depth: Depth,
+pub(crate) struct Part {
+    pub(crate) bucket: BucketId,
+    pub(crate) kind: Kind,
+    pub(crate) partitions: Partitions,
+    pub(crate) range: Range,
+    pub(crate) depth: Depth,
 }
 
 /// The next entries.
-pub(in crate::node) struct Gathered {
-    pub(in crate::node) entries: Vec<Entry>,
-    pub(in crate::node) more: bool,
+pub(crate) struct Gathered {
+    pub(crate) entries: Vec<Entry>,
+    pub(crate) more: bool,
 }
 
 /// Walks this node's part of a list.
-pub(in crate::node) struct Here {
+pub(crate) struct Here {
     node: Node,
     part: Part,
     /// Keys fetched from a partition at a time.
@@ -46,8 +46,8 @@ pub(in crate::node) struct Here {
     /// Did not fit into the last answer.
     held: Option<Entry>,
     /// Partitions that cannot be read, and why the first of them cannot.
-    pub(in crate::node) lost: Partitions,
-    pub(in crate::node) why: Option<NodeError>,
+    pub(crate) lost: Partitions,
+    pub(crate) why: Option<NodeError>,
 }
 
 /// The next key of a partition; the greatest head is the next one of all.
@@ -82,7 +82,7 @@ struct Source {
 
 impl Here {
     /// Stands before the first key.
-    pub(in crate::node) fn new(node: &Node, part: Part) -> Self {
+    pub(crate) fn new(node: &Node, part: Part) -> Self {
         let after = &part.range.after;
         let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
         Self {
@@ -100,7 +100,7 @@ impl Here {
 
     /// The next entries, as many as asked for and as are worth one answer. Blocks, before the first until the index has
     /// everything acked so far. Where a partition turns out to be lost, what is gathered does not count.
-    pub(in crate::node) fn gather(&mut self, limit: usize) -> Gathered {
+    pub(crate) fn gather(&mut self, limit: usize) -> Gathered {
         // Twice the even share: few partitions are asked a second time.
         self.chunk = limit * 2 / self.part.partitions.len().max(1) + 2;
         self.open();
@@ -117,7 +117,7 @@ impl Here {
         Gathered { entries, more: self.held.is_some() || !self.heap.is_empty() }
     }
 
-    pub(in crate::node) fn partitions(&self) -> Partitions {
+    pub(crate) fn partitions(&self) -> Partitions {
         self.part.partitions
     }
 
@@ -231,7 +231,7 @@ pub(super) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bo
 
 impl Node {
     /// Tells another node what this one holds.
-    pub(in crate::node) async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
+    pub(crate) async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
         // Longer ones are cut by whoever asks: every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {

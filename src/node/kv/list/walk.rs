@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, NodeId, PartitionId};
-use crate::base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX, ROWS_STALE_MAX};
-use crate::base::time;
-use crate::node::cluster::view::{Lane, View, draw, now_ms, rule};
-use crate::node::error::NodeError;
-use crate::node::kv::admission::Permit;
-use crate::node::kv::list::Range;
-use crate::node::kv::list::here::{Gathered, Here, Part, has_moved};
-use crate::node::{Node, worker};
-use crate::proto::kv::quorum::Quorum;
-use crate::proto::kv::rows;
-use crate::proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
-use crate::proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use crate::cluster::view::{Lane, View, draw, now_ms, rule};
+use crate::error::NodeError;
+use crate::kv::admission::Permit;
+use crate::kv::list::Range;
+use crate::kv::list::here::{Gathered, Here, Part, has_moved};
+use crate::{Node, worker};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX, ROWS_STALE_MAX};
+use ringfort_base::time;
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::kv::rows;
+use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
 
 /// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
-pub(in crate::node) struct Walk {
+pub(crate) struct Walk {
     node: Node,
     bucket: BucketId,
     /// From behind the last key that was complete.
@@ -50,7 +50,7 @@ struct Run {
 }
 
 /// What comes next.
-pub(in crate::node) enum Ready {
+pub(crate) enum Ready {
     Entry(Box<Entry>),
     /// First [`Walk::fill`].
     Wanting,
@@ -69,7 +69,7 @@ enum OwnerRows {
 
 impl Walk {
     /// Stands before the first key of the range.
-    pub(in crate::node) fn new(
+    pub(crate) fn new(
         node: &Node,
         bucket: BucketId,
         mut range: Range,
@@ -83,17 +83,17 @@ impl Walk {
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
-    pub(in crate::node) fn widen(&mut self) {
+    pub(crate) fn widen(&mut self) {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
     }
 
     /// The last key that was complete, or where it began.
-    pub(in crate::node) fn behind(&self) -> &[u8] {
+    pub(crate) fn behind(&self) -> &[u8] {
         &self.range.after
     }
 
     /// What comes next, without waiting for anything.
-    pub(in crate::node) fn ready(&mut self) -> Ready {
+    pub(crate) fn ready(&mut self) -> Ready {
         // No key is as long: nothing begins so.
         if self.range.prefix.len() > KEY_BYTES_MAX {
             return Ready::End;
@@ -114,7 +114,7 @@ impl Walk {
     ///
     /// # Errors
     /// [`NodeError::TooFewOwners`] where some partition has too few owners that answer, [`NodeError::TooSlow`].
-    pub(in crate::node) async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+    pub(crate) async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
         // Those who could not answer long ago may be back.
         let mut forgivable = !self.without.is_empty();
         let mut stale = 0;

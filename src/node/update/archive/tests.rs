@@ -9,7 +9,7 @@ use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
 
 use super::unpack;
-use crate::node::diagnostics::status::TARGET;
+use crate::diagnostics::status::TARGET;
 
 const KEY: [u8; 32] = [7; 32];
 

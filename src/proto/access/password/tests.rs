@@ -1,6 +1,6 @@
 //! Good and bad passwords.
 
-use crate::proto::access::password::{COMMON, check};
+use crate::access::password::{COMMON, check};
 
 #[test]
 fn what_is_tried_first_is_refused_however_it_is_dressed() {

@@ -1,6 +1,6 @@
 //! Waits after failures.
 
-use crate::proto::access::throttle::{Key, Rule, Throttle, Wait};
+use crate::access::throttle::{Key, Rule, Throttle, Wait};
 
 const RULE: Rule = Rule { free: 3, first_ms: 1000, max_ms: 60_000 };
 const FORGET_MS: u64 = 600_000;

@@ -7,12 +7,12 @@
 //! Each step assumes that the whole partition moves, so the estimate errs on the long side. A repair takes longer only
 //! if its comparison failed (a lost response, a full disk). The next round then starts another.
 
-use crate::base::limits::{
+use crate::cluster::exchange::LOOK_AGAIN_MS;
+use ringfort_base::limits::{
     COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, HANDOFF_BYTES_PER_SECOND, ROOTS_EVERY, SURVEY_BYTES_PER_SECOND,
     SURVEY_QUIET, SURVEY_TICK,
 };
-use crate::base::time::millis;
-use crate::proto::cluster::exchange::LOOK_AGAIN_MS;
+use ringfort_base::time::millis;
 
 /// What differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::Backlog;
-    use crate::base::limits::{HANDOFF_BYTES_PER_SECOND, SURVEY_BYTES_PER_SECOND};
+    use ringfort_base::limits::{HANDOFF_BYTES_PER_SECOND, SURVEY_BYTES_PER_SECOND};
 
     const LITTLE: Backlog = Backlog { pairs: 1, pair_bytes: 0, bytes: 0, since_ms: 1_000 };
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::{BUSY_ROOT_MS, Compare, Effect, Ended, LOOK_AGAIN_MS, Ledger, Pair, Root, asks};
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::merkle::{Leaves, Tree};
+use crate::cluster::merkle::{Leaves, Tree};
+use ringfort_base::id::{NodeId, PartitionId};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);

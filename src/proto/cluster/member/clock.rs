@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use foca::Timer;
 use rand_core::TryRng;
 
-use crate::proto::cluster::member::identity::Id;
+use crate::cluster::member::identity::Id;
 
 /// Timers of the protocol. Each is handed back once, in order.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use foca::Identity;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 /// A node in one of its lives. The cluster is in every message, so it need not be in here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,8 +42,8 @@ impl Identity for Id {
 mod tests {
     use foca::Identity;
 
-    use crate::base::id::NodeId;
-    use crate::proto::cluster::member::identity::Id;
+    use crate::cluster::member::identity::Id;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn a_later_life_wins_and_one_that_was_taken_for_dead_wins_over_itself() {

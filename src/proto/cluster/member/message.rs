@@ -9,11 +9,11 @@
 use foca::Header;
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
-use crate::proto::cluster::durability::DurablePositions;
-use crate::proto::cluster::member::identity::Id;
-use crate::proto::diagnostics::alarm::code::CodeSet;
+use crate::cluster::durability::DurablePositions;
+use crate::cluster::member::identity::Id;
+use crate::diagnostics::alarm::code::CodeSet;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
 /// The form of messages.
 const VERSION: u8 = 5;
@@ -209,10 +209,10 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::{Digests, DiskNews, Goodbye, HandoffNews, News, Record, Serving, decode, encode};
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
-    use crate::proto::cluster::durability::{DurablePositions, Reach};
-    use crate::proto::diagnostics::alarm::code::{CODES, CodeSet};
+    use crate::cluster::durability::{DurablePositions, Reach};
+    use crate::diagnostics::alarm::code::{CODES, CodeSet};
+    use ringfort_base::id::{ClusterId, NodeId};
+    use ringfort_base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
     #[test]
     fn the_longest_record_and_the_longest_packet_are_one_message() {

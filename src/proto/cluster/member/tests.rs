@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{HEALTH_SCORE_MAX, MEMBER_MESSAGE_BYTES_MAX};
-use crate::proto::cluster::member::clock::SeededRng;
-use crate::proto::cluster::member::message::{Digests, DiskNews, Goodbye, HandoffNews, Ignored, News, Serving};
-use crate::proto::cluster::member::view::{Link, Reason, Status};
-use crate::proto::cluster::member::{Effect, Membership, Setup};
+use crate::cluster::member::clock::SeededRng;
+use crate::cluster::member::message::{Digests, DiskNews, Goodbye, HandoffNews, Ignored, News, Serving};
+use crate::cluster::member::view::{Link, Reason, Status};
+use crate::cluster::member::{Effect, Membership, Setup};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{HEALTH_SCORE_MAX, MEMBER_MESSAGE_BYTES_MAX};
 
 struct Node {
     cluster: ClusterId,

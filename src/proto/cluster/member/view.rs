@@ -3,10 +3,10 @@
 
 use foca::State;
 
-use crate::base::limits::{GONE_AFTER, HEARD_LATELY, HEARD_STILL, RESTART_PATIENCE, UNHEARD_DOUBT};
-use crate::base::time::millis;
-use crate::proto::cluster::member::identity::Id;
-use crate::proto::cluster::member::message::{Goodbye, News, Record};
+use crate::cluster::member::identity::Id;
+use crate::cluster::member::message::{Goodbye, News, Record};
+use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, HEARD_STILL, RESTART_PATIENCE, UNHEARD_DOUBT};
+use ringfort_base::time::millis;
 
 /// Whether it lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,12 +200,12 @@ impl Sight<'_> {
 mod tests {
     use foca::State;
 
-    use crate::base::id::NodeId;
-    use crate::base::limits::{GONE_AFTER, UNHEARD_DOUBT};
-    use crate::base::time::millis;
-    use crate::proto::cluster::member::identity::Id;
-    use crate::proto::cluster::member::message::{Goodbye, News, Record};
-    use crate::proto::cluster::member::view::{Link, MayReturn, PeerState, Reason, Sight, Status};
+    use crate::cluster::member::identity::Id;
+    use crate::cluster::member::message::{Goodbye, News, Record};
+    use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Sight, Status};
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::{GONE_AFTER, UNHEARD_DOUBT};
+    use ringfort_base::time::millis;
 
     #[test]
     fn a_goodbye_is_true_of_the_life_that_said_it() {

@@ -11,11 +11,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{PARTITIONS, REPLICAS_MAX};
-use crate::proto::cluster::ring::claim::flow::Flow;
-use crate::proto::cluster::ring::claim::shares::{Member, Shares};
-use crate::proto::cluster::ring::layout::Candidate;
+use crate::cluster::ring::claim::flow::Flow;
+use crate::cluster::ring::claim::shares::{Member, Shares};
+use crate::cluster::ring::layout::Candidate;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{PARTITIONS, REPLICAS_MAX};
 
 mod flow;
 mod shares;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Assignment, Layout};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, distinct};
-use crate::proto::cluster::ring::survives::{Part, counted};
+use crate::cluster::ring::layout::{Assignment, Layout};
+use crate::cluster::ring::numbers::{BucketNumbers, distinct};
+use crate::cluster::ring::survives::{Part, counted};
+use ringfort_base::id::{NodeId, PartitionId};
 
 /// How a partition stands; the later the worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,11 +60,11 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::{Health, standing};
-    use crate::base::id::NodeId;
-    use crate::base::limits::PARTITIONS;
-    use crate::proto::cluster::ring::layout::{Candidate, Layout};
-    use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
-    use crate::proto::cluster::ring::plan::Plan;
+    use crate::cluster::ring::layout::{Candidate, Layout};
+    use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+    use crate::cluster::ring::plan::Plan;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::PARTITIONS;
 
     /// Three owners of everything, all synced.
     fn of_three() -> Layout {

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::cluster::ring::per_partition::PerPartition;
-use crate::proto::mutant::Mutant;
+use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::per_partition::PerPartition;
+use crate::mutant::Mutant;
+use ringfort_base::id::{NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;

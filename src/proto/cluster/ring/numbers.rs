@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::proto::kv::bucket::Definition;
+use crate::kv::bucket::Definition;
 
 /// How many replicas there are, and how many of them must answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::PartitionId;
-use crate::base::limits::PARTITIONS;
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::PARTITIONS;
 
 /// One `T` per partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

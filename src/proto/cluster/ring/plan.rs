@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::claim::claim;
-use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout, List};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers, distinct};
-use crate::proto::cluster::ring::per_partition::PerPartition;
-use crate::proto::cluster::ring::survives::{Survives, survives};
+use crate::cluster::ring::claim::claim;
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout, List};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers, distinct};
+use crate::cluster::ring::per_partition::PerPartition;
+use crate::cluster::ring::survives::{Survives, survives};
+use ringfort_base::id::{NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;

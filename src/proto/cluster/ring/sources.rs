@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::NodeId;
-use crate::proto::cluster::ring::layout::{Assignment, List};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, distinct};
+use crate::cluster::ring::layout::{Assignment, List};
+use crate::cluster::ring::numbers::{BucketNumbers, distinct};
+use ringfort_base::id::NodeId;
 
 /// What makes a node synced in one list of a partition.
 ///
@@ -66,7 +66,7 @@ impl Assignment {
     }
 
     /// What a node has to merge that lost what it had acked, before it answers again and is like any other: n-W+1 owners
-    /// *beside it*, once the layout knows ([`lost`](crate::proto::cluster::ring::layout::Layout::lost)). One is not enough
+    /// *beside it*, once the layout knows ([`lost`](crate::cluster::ring::layout::Layout::lost)). One is not enough
     /// for it, as for somebody new: a write since the list came may have been on it and on W-1 others. Where there are no
     /// more others it merges all of them: what a bucket lets one owner ack alone, that one alone can lose.
     #[must_use]

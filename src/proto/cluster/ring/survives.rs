@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Assignment, Layout, List};
-use crate::proto::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::layout::{Assignment, Layout, List};
+use crate::cluster::ring::numbers::BucketNumbers;
+use ringfort_base::id::{NodeId, PartitionId};
 
 #[cfg(test)]
 mod tests;

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::{PARTITIONS, REPLICAS_MAX};
-use crate::proto::cluster::ring::layout::{Assignment, Layout, List, Next};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers, Old, distinct};
-use crate::proto::cluster::ring::plan::Plan;
+use crate::cluster::ring::layout::{Assignment, Layout, List, Next};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers, Old, distinct};
+use crate::cluster::ring::plan::Plan;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{PARTITIONS, REPLICAS_MAX};
 
 #[cfg(test)]
 mod model;

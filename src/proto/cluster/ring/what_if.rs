@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
-use crate::proto::cluster::ring::layout::{Candidate, Layout};
-use crate::proto::cluster::ring::numbers::BucketNumbers;
-use crate::proto::cluster::ring::plan::Plan;
-use crate::proto::cluster::ring::survives::Survives;
+use crate::cluster::ring::layout::{Candidate, Layout};
+use crate::cluster::ring::numbers::BucketNumbers;
+use crate::cluster::ring::plan::Plan;
+use crate::cluster::ring::survives::Survives;
+use ringfort_base::id::NodeId;
 
 /// A change to try.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,10 +66,10 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::{Change, attempt};
-    use crate::base::id::NodeId;
-    use crate::proto::cluster::ring::layout::{Candidate, Layout};
-    use crate::proto::cluster::ring::numbers::BucketNumbers;
-    use crate::proto::cluster::ring::plan::Plan;
+    use crate::cluster::ring::layout::{Candidate, Layout};
+    use crate::cluster::ring::numbers::BucketNumbers;
+    use crate::cluster::ring::plan::Plan;
+    use ringfort_base::id::NodeId;
 
     #[test]
     fn a_join_moves_a_fair_share_and_who_is_not_there_cannot_go() {

@@ -6,14 +6,14 @@ use proptest::prelude::{any, prop};
 use proptest::proptest;
 use proptest::test_runner::Config;
 
-use crate::base::checksum;
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::transition;
-use crate::proto::control::members::tests::{admission, begun};
-use crate::proto::control::members::{Admission, Change, LayoutCommit, MemberState};
-use crate::proto::control::part::{Drain, Part};
-use crate::proto::control::{Applied, Command, Refused, State};
-use crate::proto::kv::bucket::Definition;
+use crate::cluster::ring::transition;
+use crate::control::members::tests::{admission, begun};
+use crate::control::members::{Admission, Change, LayoutCommit, MemberState};
+use crate::control::part::{Drain, Part};
+use crate::control::{Applied, Command, Refused, State};
+use crate::kv::bucket::Definition;
+use ringfort_base::checksum;
+use ringfort_base::id::{NodeId, PartitionId};
 
 fn change(state: &mut State, change: Change) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(change))
@@ -34,7 +34,7 @@ fn join(state: &mut State) -> NodeId {
 }
 
 /// Everybody who is alive adopts and syncs until nothing is left to do.
-pub(in crate::proto::control) fn finish(state: &mut State) {
+pub(in crate::control) fn finish(state: &mut State) {
     for _ in 0..20 {
         let before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
@@ -55,7 +55,7 @@ pub(in crate::proto::control) fn finish(state: &mut State) {
 }
 
 /// Three nodes that own everything.
-pub(in crate::proto) fn grown() -> State {
+pub(crate) fn grown() -> State {
     let mut state = begun();
     for _ in 0..2 {
         join(&mut state);
@@ -389,9 +389,8 @@ impl World {
         assert!(state.layout.nodes.keys().all(|node| state.members.contains_key(node)));
         assert!(state.members.keys().all(|node| node.0 < state.next_node && self.given.contains(node)));
         assert!(state.members.values().any(|member| member.stays() && member.weight > 0));
-        let late = |bucket: &crate::proto::control::Bucket| {
-            bucket.numbers.old.is_some() && state.layout.is_settled(bucket.numbers)
-        };
+        let late =
+            |bucket: &crate::control::Bucket| bucket.numbers.old.is_some() && state.layout.is_settled(bucket.numbers);
         assert!(!state.buckets.values().any(late));
         assert!(state.staged.as_ref().as_ref().is_none_or(|staged| staged.plan.base == state.layout.planned));
     }
@@ -472,7 +471,7 @@ impl World {
         assert!(self.state.members.values().all(|member| member.state != Leaving), "{:?}", states(&self.state));
         assert!(self.state.gone.is_empty() && self.state.layout.leaving.is_empty());
         assert_eq!(self.state.layout.nodes, self.state.wanted());
-        let joined = |(node, member): (&NodeId, &crate::proto::control::members::Member)| {
+        let joined = |(node, member): (&NodeId, &crate::control::members::Member)| {
             member.state != Joining || !self.state.layout.nodes.contains_key(node)
         };
         assert!(self.state.members.iter().all(joined));

@@ -2,22 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::limits::{INVITES_MAX, REMOVED_NODES_MAX};
-use crate::proto::access::audit::{By, Via};
-use crate::proto::cluster::ring::layout::Layout;
-use crate::proto::control::members::{Admission, Announcement, Change, LayoutCommit, MemberState};
-use crate::proto::control::part::Part;
-use crate::proto::control::{Applied, Birth, Command, Refused, State};
+use crate::access::audit::{By, Via};
+use crate::cluster::ring::layout::Layout;
+use crate::control::members::{Admission, Announcement, Change, LayoutCommit, MemberState};
+use crate::control::part::Part;
+use crate::control::{Applied, Birth, Command, Refused, State};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{INVITES_MAX, REMOVED_NODES_MAX};
 
-pub(in crate::proto::control) fn begun() -> State {
+pub(in crate::control) fn begun() -> State {
     let mut state = State::default();
     let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
     state
 }
 
-pub(in crate::proto::control) fn admission(secret: u8, key: u8) -> Admission {
+pub(in crate::control) fn admission(secret: u8, key: u8) -> Admission {
     Admission {
         secret_hash: [secret; 32],
         key: [key; 32],

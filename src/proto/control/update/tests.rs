@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::codec;
-use crate::base::id::NodeId;
-use crate::proto::control::members::tests::{admission, begun};
-use crate::proto::control::members::{Announcement, Change};
-use crate::proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, Update, UpdateCommand};
-use crate::proto::control::{Applied, Command, Refused, State};
+use crate::control::members::tests::{admission, begun};
+use crate::control::members::{Announcement, Change};
+use crate::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, Update, UpdateCommand};
+use crate::control::{Applied, Command, Refused, State};
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
 
 const FILE: ReleaseFile = ReleaseFile { bytes: 9, sha256: [1; 32] };
 

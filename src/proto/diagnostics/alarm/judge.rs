@@ -3,13 +3,13 @@
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::NodeId;
-use crate::base::limits::{
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{
     ACCESS_REFUSED_ADDRESSES, ACCESS_REFUSED_MIN, ACCESS_REFUSED_OVER, ACCESS_REFUSED_STEP, ACCESS_REFUSED_STEPS_MIN,
     ACCESS_REFUSED_WINDOW, CLOCK_SKEW_MAX, FAULTS_STEP, FAULTS_STEPS, HELD_BACK_EVERY, LATE_AT_ONCE, SLOW_SYNC,
     SLOW_SYNCS_MIN, STARVED_WINDOW, SYNC_WINDOW_LOOKS, THREADS_MET_WITHIN,
 };
-use crate::base::time::millis;
+use ringfort_base::time::millis;
 
 /// Whose clocks are wrong, by so many milliseconds against the middle of all; `ahead_ms` says by how much each is ahead of
 /// the one who asks, itself with 0. Of two nobody knows which is wrong: the other one is named.

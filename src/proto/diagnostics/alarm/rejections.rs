@@ -3,11 +3,11 @@
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::limits::{
+use ringfort_base::limits::{
     REJECTED_ADDRESSES, REJECTED_CODES, REJECTED_MIN, REJECTED_OVER, REJECTED_PERCENT, REJECTED_STEP,
     REJECTED_STEPS_MIN, REJECTED_THEIRS_PERCENT, REJECTED_WINDOW,
 };
-use crate::base::time::millis;
+use ringfort_base::time::millis;
 
 /// Whose fault a refusal is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -166,7 +166,7 @@ impl Count {
 #[cfg(test)]
 mod tests {
     use super::{Fault, Rejection, Rejections};
-    use crate::base::limits::REJECTED_CODES;
+    use ringfort_base::limits::REJECTED_CODES;
 
     fn no(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
         Rejection { code, fault, text: "two of three owners", from: Some([10, 0, 0, last].into()), counted: true }

@@ -5,7 +5,7 @@ use super::judge::{
     skewed, sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
-use crate::base::id::NodeId;
+use ringfort_base::id::NodeId;
 
 fn found(code: Code, subject: Subject) -> Finding {
     Finding::new(code, subject, "Something is wrong.".to_owned(), "Do something.")

@@ -3,10 +3,10 @@
 use regex_automata::meta;
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::LOG_SEARCH_BYTES_MAX;
-use crate::proto::diagnostics::crash::Report;
-use crate::proto::diagnostics::logline::filter;
-use crate::proto::diagnostics::logline::filter::SearchError;
+use crate::diagnostics::crash::Report;
+use crate::diagnostics::logline::filter;
+use crate::diagnostics::logline::filter::SearchError;
+use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 
 /// What is looked for, as it travels. Everything that is not given fits.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -68,8 +68,8 @@ impl Filter {
 #[cfg(test)]
 mod tests {
     use super::{Filter, Search};
-    use crate::base::id::NodeId;
-    use crate::proto::diagnostics::crash::{CrashId, Kind, Report};
+    use crate::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_base::id::NodeId;
 
     fn report() -> Report {
         let id = CrashId::new(5, NodeId(3), 9);

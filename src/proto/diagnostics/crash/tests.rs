@@ -1,9 +1,9 @@
 //! Reports: the layout that stays, limits, names, grouping.
 
 use super::{CrashError, CrashId, Kind, Report, Short, fingerprint, frames, line};
-use crate::base::flight::WorkInProgress;
-use crate::base::id::NodeId;
-use crate::base::limits::CRASH_BYTES_MAX;
+use ringfort_base::flight::WorkInProgress;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::CRASH_BYTES_MAX;
 use serde_json::Value;
 
 fn report() -> Report {
@@ -121,4 +121,11 @@ fn a_report_in_short_is_read_as_it_was_written() {
     let short = report().finish().short();
     assert_eq!(Short::parse(&short.encode()), Some(short));
     assert_eq!(Short::parse(b"{}"), None);
+}
+
+#[test]
+fn a_fingerprint_does_not_depend_on_the_division_into_crates() {
+    let of = |backtrace: &str| fingerprint(Kind::Panic, "why", &frames(backtrace));
+    assert_eq!(of("7: ringfort_store::journal::sync"), of("7: ringfort::store::journal::sync"));
+    assert_ne!(of("7: ringfort_store::journal::sync"), of("7: ringfort_store::journal::open"));
 }

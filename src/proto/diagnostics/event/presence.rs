@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::id::NodeId;
-use crate::proto::cluster::member::view::Status;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Key, Subject};
-use crate::proto::diagnostics::event::{ClusterSnapshot, MemberSnapshot};
+use crate::cluster::member::view::Status;
+use crate::control::members::MemberState;
+use crate::diagnostics::alarm::code::Code;
+use crate::diagnostics::alarm::{Key, Subject};
+use crate::diagnostics::event::{ClusterSnapshot, MemberSnapshot};
+use ringfort_base::id::NodeId;
 
 /// What there is to say of a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,12 +85,12 @@ fn is(seen: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
 #[cfg(test)]
 mod tests {
     use super::{Change, Presence};
-    use crate::base::id::NodeId;
-    use crate::proto::cluster::member::view::Status;
-    use crate::proto::control::members::MemberState;
-    use crate::proto::diagnostics::alarm::code::Code;
-    use crate::proto::diagnostics::alarm::{Key, Subject};
-    use crate::proto::diagnostics::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
+    use crate::cluster::member::view::Status;
+    use crate::control::members::MemberState;
+    use crate::diagnostics::alarm::code::Code;
+    use crate::diagnostics::alarm::{Key, Subject};
+    use crate::diagnostics::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
+    use ringfort_base::id::NodeId;
 
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);

@@ -4,13 +4,13 @@ use super::{
     ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, RecentEvents, Repaired, Repairs,
     Stamp, between,
 };
-use crate::base::id::NodeId;
-use crate::base::limits::{EVENTS_KEPT, REPAIRS_TOGETHER_MS};
-use crate::proto::cluster::member::view::Status;
-use crate::proto::control::members::MemberState;
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::alarm::{Key, Subject};
-use crate::proto::diagnostics::event::AlarmSnapshot;
+use crate::cluster::member::view::Status;
+use crate::control::members::MemberState;
+use crate::diagnostics::alarm::code::Code;
+use crate::diagnostics::alarm::{Key, Subject};
+use crate::diagnostics::event::AlarmSnapshot;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{EVENTS_KEPT, REPAIRS_TOGETHER_MS};
 
 fn member(status: Status) -> MemberSnapshot {
     let (name, reason) = ("n2".to_owned(), "gave no answer");

@@ -5,8 +5,8 @@ use regex_automata::util::syntax;
 use regex_automata::{MatchKind, Span, meta};
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{LOG_REGEX_BYTES_MAX, LOG_REGEX_DEPTH_MAX, LOG_SEARCH_BYTES_MAX};
-use crate::proto::diagnostics::logline::{Key, Level, Record, head, path_mark};
+use crate::diagnostics::logline::{Key, Level, Record, head, path_mark};
+use ringfort_base::limits::{LOG_REGEX_BYTES_MAX, LOG_REGEX_DEPTH_MAX, LOG_SEARCH_BYTES_MAX};
 
 /// What is looked for, as it travels. Everything that is not given fits.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::proto::diagnostics::logline::stamp::Stamp;
-use crate::proto::diagnostics::logline::{Key, Record};
+use crate::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::logline::{Key, Record};
 
 /// In which direction a page goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub fn merge(parts: Vec<Part>, direction: Direction, lines_max: usize) -> Merged
             Direction::Backward => records.retain(|record| record.stamp >= horizon),
         }
         next = Some(match direction {
-            Direction::Forward => Key { stamp: horizon, node: crate::base::id::NodeId(u64::MAX), n: u64::MAX },
+            Direction::Forward => Key { stamp: horizon, node: ringfort_base::id::NodeId(u64::MAX), n: u64::MAX },
             Direction::Backward => Key::at(horizon),
         });
     }

@@ -6,8 +6,8 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::base::limits::LOG_AHEAD_MS_MAX;
-use crate::proto::diagnostics::dates;
+use crate::diagnostics::dates;
+use ringfort_base::limits::LOG_AHEAD_MS_MAX;
 
 /// A hybrid stamp. Written as 16 hexadecimal digits, so that text sorts as stamps do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

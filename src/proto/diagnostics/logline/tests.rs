@@ -6,8 +6,8 @@ use super::filter::{Filter, Search};
 use super::merge::{Direction, Part};
 use super::stamp::Stamp;
 use super::{Key, Level, Record, head, merge, path_mark, target_marks, text};
-use crate::base::id::NodeId;
-use crate::base::limits::BOOK_LINE_BYTES_MAX;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::BOOK_LINE_BYTES_MAX;
 
 fn record(stamp: u64, node: u64, n: u64) -> Record {
     Record {

@@ -3,9 +3,9 @@
 
 use std::fmt::Write;
 
-use crate::base::time;
-use crate::proto::diagnostics::logline::Record;
-use crate::proto::diagnostics::old_quotes;
+use crate::diagnostics::logline::Record;
+use crate::diagnostics::old_quotes;
+use ringfort_base::time;
 
 /// Cuts a text to so many bytes at the most, the word about it included where there is room for one.
 pub fn cut(text: &mut String, bytes_max: usize) {

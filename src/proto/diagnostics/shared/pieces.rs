@@ -1,6 +1,6 @@
 //! The table.
 
-use crate::proto::diagnostics::shared::{Id, Kind, Piece};
+use crate::diagnostics::shared::{Id, Kind, Piece};
 
 /// All pieces, by kind, the dearest first.
 pub const PIECES: &[Piece] = &[

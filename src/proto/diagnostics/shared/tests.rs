@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Id, Kind, PIECES, held};
-use crate::proto::control::{State, User};
+use crate::control::{State, User};
 
 #[test]
 fn each_piece_is_there_once_and_says_all_of_it() {

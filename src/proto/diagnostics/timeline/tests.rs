@@ -1,13 +1,13 @@
 //! What becomes one entry, and what follows from what.
 
 use super::{Entry, Linked, is_told, link, stamp_after};
-use crate::base::id::NodeId;
-use crate::base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
-use crate::proto::diagnostics::alarm::code::Code;
-use crate::proto::diagnostics::crash::UNNOTED;
-use crate::proto::diagnostics::event::Kind;
-use crate::proto::diagnostics::logline::Record;
-use crate::proto::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::alarm::code::Code;
+use crate::diagnostics::crash::UNNOTED;
+use crate::diagnostics::event::Kind;
+use crate::diagnostics::logline::Record;
+use crate::diagnostics::logline::stamp::Stamp;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
 
 /// Told by a node, at a millisecond, of a node.
 fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {

@@ -6,11 +6,11 @@
 //! base64url( [version = 1][postcard context][hmac: 16 bytes over place and the bytes before] )
 //! ```
 
-use crate::base::checksum::HmacKey;
-use crate::base::codec;
-use crate::base::redact::Redacted;
-use crate::proto::kv::causal::Context;
-use crate::proto::kv::key::IndexKey;
+use crate::kv::causal::Context;
+use crate::kv::key::IndexKey;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::codec;
+use ringfort_base::redact::Redacted;
 
 const VERSION: u8 = 1;
 const MAC_BYTES: usize = 16;
@@ -65,11 +65,11 @@ pub fn decode(secret: &Redacted<HmacKey>, place: &IndexKey, text: &str) -> Resul
 #[cfg(test)]
 mod tests {
     use super::{BadContext, decode, encode};
-    use crate::base::checksum::HmacKey;
-    use crate::base::id::{BucketId, Incarnation, NodeId};
-    use crate::base::redact::Redacted;
-    use crate::proto::kv::causal::{Actor, Context, Dot};
-    use crate::proto::kv::key::{IndexKey, Key};
+    use crate::kv::causal::{Actor, Context, Dot};
+    use crate::kv::key::{IndexKey, Key};
+    use ringfort_base::checksum::HmacKey;
+    use ringfort_base::id::{BucketId, Incarnation, NodeId};
+    use ringfort_base::redact::Redacted;
 
     #[test]
     fn a_context_is_good_for_its_key_and_its_cluster_only() {

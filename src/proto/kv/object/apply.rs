@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX, SIBLINGS_MAX};
-use crate::base::{checksum, time};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Context, Dot};
-use crate::proto::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
-use crate::proto::kv::object::{
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Context, Dot};
+use crate::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
+use crate::kv::object::{
     Action, Basis, Condition, Content, Memory, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
 };
+use ringfort_base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX, SIBLINGS_MAX};
+use ringfort_base::{checksum, time};
 
 /// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused instead.
 const RETRY_WINDOW_MS: u64 = 30_000;

@@ -6,12 +6,12 @@
 //! twice, is one operation under several dots: hearing of one of them is hearing of it, and of several live copies the
 //! one with the lowest dot stays.
 
-use crate::base::id::OpId;
-use crate::base::limits::RANDOM_OPS_MAX;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::Dot;
-use crate::proto::kv::object::{Object, SeenOp, Sibling};
-use crate::proto::mutant::Mutant;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::Dot;
+use crate::kv::object::{Object, SeenOp, Sibling};
+use crate::mutant::Mutant;
+use ringfort_base::id::OpId;
+use ringfort_base::limits::RANDOM_OPS_MAX;
 
 /// Idempotency keys that one object remembers: the retry window of a device that writes twice a second.
 pub(super) const KEYED_OPS_MAX: usize = 64;

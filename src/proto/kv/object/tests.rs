@@ -2,15 +2,15 @@
 
 use proptest::prelude::*;
 
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, Incarnation, NodeId, OpId};
-use crate::base::limits::RANDOM_OPS_MAX;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Actor, Context};
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::apply::{Outcome, Refusal, apply, remint};
-use crate::proto::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
-use crate::proto::kv::object::{Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update};
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Actor, Context};
+use crate::kv::key::{IndexKey, Key};
+use crate::kv::object::apply::{Outcome, Refusal, apply, remint};
+use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
+use crate::kv::object::{Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId};
+use ringfort_base::limits::RANDOM_OPS_MAX;
 
 fn put(kind: Kind, text: &str, op: u128) -> Update {
     Update {
@@ -265,7 +265,7 @@ fn the_stored_format_is_frozen() {
     let (object, _) = applied(None, &Update { keyed: true, ..put(Kind::Siblings, "hi", 5) }, mint(1, 1));
     let bytes = object.encode(&place);
     assert_eq!(Object::decode(&place, &bytes), Ok(object));
-    assert_eq!(crate::base::codec::hex(&bytes), include_str!("golden_v1.hex").trim());
+    assert_eq!(ringfort_base::codec::hex(&bytes), include_str!("golden_v1.hex").trim());
 }
 
 proptest! {

@@ -1,8 +1,8 @@
 //! Decides how many owners a read asks at first. A read that asks all of them repairs those that are behind, and shows which
 //! answer fastest. A busy node does that for a sample of its reads. The others ask only the R fastest owners.
 
-use crate::base::id::NodeId;
-use crate::base::limits::PEERS_MAX;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::PEERS_MAX;
 
 /// One read in so many milliseconds asks all owners: 500 a second.
 const SAMPLE_MS: u64 = 2;

@@ -13,14 +13,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::Context;
-use crate::proto::kv::object::Object;
-use crate::proto::kv::object::merge::merge;
-use crate::proto::kv::quorum::fanout::Fanout;
-use crate::proto::kv::quorum::{Owners, Quorum, owners_of};
-use crate::proto::mutant::Mutant;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::Context;
+use crate::kv::object::Object;
+use crate::kv::object::merge::merge;
+use crate::kv::quorum::fanout::Fanout;
+use crate::kv::quorum::{Owners, Quorum, owners_of};
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
 
 #[cfg(test)]
 mod tests;

@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::id::NodeId;
-use crate::proto::kv::causal::Dot;
-use crate::proto::kv::object::{Object, Stamp};
-use crate::proto::kv::quorum::{Owners, Quorum, owners_of};
-use crate::proto::mutant::Mutant;
+use crate::kv::causal::Dot;
+use crate::kv::object::{Object, Stamp};
+use crate::kv::quorum::{Owners, Quorum, owners_of};
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
 
 #[cfg(test)]
 mod tests;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::{Depth, Disorder, Entry, Merging, Partitions, Row, Step, TooFew, Way, plan};
-use crate::base::codec::Blob;
-use crate::base::id::{BucketId, Incarnation, NodeId, PartitionId};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Actor, Dot};
-use crate::proto::kv::key::{IndexKey, Key};
-use crate::proto::kv::object::{Content, Object, Sibling, Stamp};
-use crate::proto::kv::quorum::Quorum;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Actor, Dot};
+use crate::kv::key::{IndexKey, Key};
+use crate::kv::object::{Content, Object, Sibling, Stamp};
+use crate::kv::quorum::Quorum;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);

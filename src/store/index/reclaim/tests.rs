@@ -9,8 +9,8 @@ use lsm_tree::{AbstractTree, AnyTree, Config, Guard as _, SeqNo, SequenceNumberC
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Pass, measure};
-use crate::store::index::guard::Guard;
-use crate::store::index::levels::{Levels, Outcome, bytes_of};
+use crate::index::guard::Guard;
+use crate::index::levels::{Levels, Outcome, bytes_of};
 
 const KEYS: u64 = 200;
 

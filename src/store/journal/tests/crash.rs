@@ -1,9 +1,9 @@
 //! Power cuts and kills at every point of a long script, and again during the recovery from them.
 
-use crate::store::journal::log::Log;
-use crate::store::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
-use crate::store::journal::tests::{Opened, Records, XorShift, commit, open};
-use crate::store::journal::{Position, Sizes, log};
+use crate::journal::log::Log;
+use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
+use crate::journal::tests::{Opened, Records, XorShift, commit, open};
+use crate::journal::{Position, Sizes, log};
 
 const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
 

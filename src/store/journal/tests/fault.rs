@@ -9,12 +9,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::base::limits::{JOURNAL_MARK_IDLE, RECORD_BYTES_MAX};
-use crate::base::time;
-use crate::store::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
-use crate::store::journal::tests::{Records, XorShift, commit, open};
-use crate::store::journal::writer::{Follower, Journal, NotCommitted, NotSubmitted, Sequence};
-use crate::store::journal::{JournalError, Position, Sizes, format};
+use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
+use crate::journal::tests::{Records, XorShift, commit, open};
+use crate::journal::writer::{Follower, Journal, NotCommitted, NotSubmitted, Sequence};
+use crate::journal::{JournalError, Position, Sizes, format};
+use ringfort_base::limits::{JOURNAL_MARK_IDLE, RECORD_BYTES_MAX};
+use ringfort_base::time;
 
 const SIZES: Sizes = Sizes { first_segment: 2048, segment: 4096 };
 

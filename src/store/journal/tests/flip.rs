@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use crate::store::disk::Disk;
-use crate::store::journal::tests::memory_disk::{MemoryDisk, Platter};
-use crate::store::journal::tests::{Records, XorShift, birth, commit, open};
-use crate::store::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
+use crate::disk::Disk;
+use crate::journal::tests::memory_disk::{MemoryDisk, Platter};
+use crate::journal::tests::{Records, XorShift, birth, commit, open};
+use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
 
 const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
 

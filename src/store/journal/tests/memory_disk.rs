@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::store::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile};
 
 /// What a disk writes in one go.
 const SECTOR_BYTES: usize = 512;

@@ -6,9 +6,9 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::{Finding, memory};
-use crate::base::limits::LATE_PERCENT;
-use crate::node::diagnostics::bundle::documents::{Documents, items, list, number, text};
-use crate::node::diagnostics::inside::peers::{Connect, PeerView};
+use crate::diagnostics::bundle::documents::{Documents, items, list, number, text};
+use crate::diagnostics::inside::peers::{Connect, PeerView};
+use ringfort_base::limits::LATE_PERCENT;
 
 /// Late pings that make a link bad: one pause of a process delays four at most before its connection ends.
 const PINGS_LATE_MIN: usize = 5;

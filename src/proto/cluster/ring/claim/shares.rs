@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use crate::base::limits::PARTITIONS;
+use ringfort_base::limits::PARTITIONS;
 
 /// A node that owns something.
 #[derive(Debug, Clone, Copy)]

@@ -7,10 +7,10 @@ use proptest::strategy::Strategy;
 use proptest::test_runner::Config;
 use proptest::{prop_assert, prop_assert_eq, proptest};
 
-use crate::base::id::NodeId;
-use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::claim::claim;
-use crate::proto::cluster::ring::layout::Candidate;
+use crate::cluster::ring::claim::claim;
+use crate::cluster::ring::layout::Candidate;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::PARTITIONS;
 
 type Nodes = BTreeMap<NodeId, Candidate>;
 type Lists = Vec<Vec<NodeId>>;

@@ -1,8 +1,8 @@
 //! What a request asks of a partition.
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout, List, Next};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers, Old};
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout, List, Next};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers, Old};
+use ringfort_base::id::{NodeId, PartitionId};
 
 fn nodes(ids: &[u64]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()
@@ -77,7 +77,5 @@ fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
     assert_eq!(postcard::from_bytes::<Layout>(&bytes).unwrap(), layout);
     let five: Vec<Assignment> = layout.assignments().take(5).map(|(_, assignment)| assignment.clone()).collect();
     let bytes = postcard::to_stdvec(&five).unwrap();
-    assert!(
-        postcard::from_bytes::<crate::proto::cluster::ring::per_partition::PerPartition<Assignment>>(&bytes).is_err()
-    );
+    assert!(postcard::from_bytes::<crate::cluster::ring::per_partition::PerPartition<Assignment>>(&bytes).is_err());
 }

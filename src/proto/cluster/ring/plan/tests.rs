@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::NodeId;
-use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Candidate, Layout};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
-use crate::proto::cluster::ring::plan::{Held, Plan};
-use crate::proto::cluster::ring::transition::Refused;
+use crate::cluster::ring::layout::{Candidate, Layout};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::plan::{Held, Plan};
+use crate::cluster::ring::transition::Refused;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::PARTITIONS;
 
 fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
     ids.iter().map(|&id| (NodeId(id), Candidate { zone: format!("z{id}"), weight: 1 })).collect()

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::proto::cluster::ring::layout::{Candidate, Layout, List, Next};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
-use crate::proto::cluster::ring::survives::{Margins, Part, survives};
+use crate::cluster::ring::layout::{Candidate, Layout, List, Next};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::survives::{Margins, Part, survives};
+use ringfort_base::id::{NodeId, PartitionId};
 
 fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
     Numbers { n, r, w }.into()

@@ -8,12 +8,12 @@ use proptest::prelude::{any, prop};
 use proptest::proptest;
 use proptest::test_runner::Config;
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
-use crate::proto::cluster::ring::plan::Plan;
-use crate::proto::cluster::ring::sources::Sources;
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::plan::Plan;
+use crate::cluster::ring::sources::Sources;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::PARTITIONS;
 
 const P: PartitionId = PartitionId(3);
 const NODES: u64 = 7;

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::{NodeId, PartitionId};
-use crate::base::limits::PARTITIONS;
-use crate::proto::cluster::ring::layout::{Assignment, Candidate, Layout};
-use crate::proto::cluster::ring::numbers::{BucketNumbers, Numbers};
-use crate::proto::cluster::ring::plan::Plan;
-use crate::proto::cluster::ring::transition::Refused;
+use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::plan::Plan;
+use crate::cluster::ring::transition::Refused;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::PARTITIONS;
 
 /// The partition that is looked at: all are treated alike.
 const P: PartitionId = PartitionId(7);

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::{Answer, Effect, Fanout, HEDGE_MS, Input, Read};
-use crate::base::codec::Blob;
-use crate::base::id::{Incarnation, NodeId};
-use crate::proto::kv::bucket::Kind;
-use crate::proto::kv::causal::{Actor, Context, Dot};
-use crate::proto::kv::object::{Content, Object, Sibling, Stamp};
-use crate::proto::kv::quorum::Quorum;
+use crate::kv::bucket::Kind;
+use crate::kv::causal::{Actor, Context, Dot};
+use crate::kv::object::{Content, Object, Sibling, Stamp};
+use crate::kv::quorum::Quorum;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{Incarnation, NodeId};
 
 const DEADLINE: u64 = 2_000;
 

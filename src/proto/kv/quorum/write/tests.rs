@@ -7,10 +7,10 @@ use proptest::prelude::any;
 use proptest::proptest;
 
 use super::{Answer, Effect, Input, SILENT_MS, Write};
-use crate::base::id::{Incarnation, NodeId};
-use crate::proto::kv::causal::{Actor, Dot};
-use crate::proto::kv::object::{Object, Stamp};
-use crate::proto::kv::quorum::Quorum;
+use crate::kv::causal::{Actor, Dot};
+use crate::kv::object::{Object, Stamp};
+use crate::kv::quorum::Quorum;
+use ringfort_base::id::{Incarnation, NodeId};
 
 const DEADLINE: u64 = 5_000;
 

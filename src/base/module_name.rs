@@ -1,0 +1,55 @@
+//! Translates between the compiler's names for our modules (`ringfort_store::journal`) and the names that users see
+//! (`ringfort::store::journal`). Log filters, stored log lines and crash fingerprints use the second form, so they do not
+//! depend on how the code is divided into crates.
+
+const IN_CODE: &str = "ringfort_";
+const FOR_USERS: &str = "ringfort::";
+
+/// A log target or a frame of a backtrace, with each of our crates named as users know it.
+#[must_use]
+pub fn for_users(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len() + 2);
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once(IN_CODE) {
+        shown.push_str(before);
+        let begins_path = !shown.ends_with(|c: char| c.is_alphanumeric() || matches!(c, '_' | ':'));
+        shown.push_str(if begins_path { FOR_USERS } else { IN_CODE });
+        rest = after;
+    }
+    shown + rest
+}
+
+/// A log filter that also matches the compiler's names. The original directives stay, because the root crate and explicit
+/// targets such as `ringfort::audit` have those names in the code too.
+#[must_use]
+pub fn filter_for_code(filter: &str) -> String {
+    // In place, so that the later of two directives for one target still wins.
+    let both = filter.split(',').map(|directive| match directive.trim_start().strip_prefix(FOR_USERS) {
+        Some(rest) if !rest.contains('[') || rest.contains(']') => format!("{directive},{IN_CODE}{rest}"),
+        Some(_) | None => directive.to_owned(),
+    });
+    both.collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{filter_for_code, for_users};
+
+    #[test]
+    fn our_crates_get_their_public_names_and_nothing_else_changes() {
+        assert_eq!(for_users(module_path!()), "ringfort::base::module_name::tests");
+        assert_eq!(
+            for_users("3: <ringfort_store::A as ringfort_base::B>::c"),
+            "3: <ringfort::store::A as ringfort::base::B>::c"
+        );
+        for same in ["ringfort::app", "h2::proto", "other::ringfort_x", "my_ringfort_x::y"] {
+            assert_eq!(for_users(same), same);
+        }
+    }
+
+    #[test]
+    fn a_filter_matches_both_names() {
+        assert_eq!(filter_for_code("warn,ringfort::store=debug"), "warn,ringfort::store=debug,ringfort_store=debug");
+        assert_eq!(filter_for_code("ringfort=debug,h2=off"), "ringfort=debug,h2=off");
+    }
+}

@@ -1,0 +1,92 @@
+//! Runs every command but `run`, which starts a node.
+
+use ringfort_base::exit::Exit;
+use tokio::runtime;
+
+use crate::bundle::BundleCommand;
+use crate::output::{Done, Failure};
+use crate::place::{ConfigCommand, RunArguments};
+use crate::{
+    Arguments, Command, admin, alone, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
+    events, install, kv, load, logs, output, place, plan, recover, rescue, shared, status, tasks, timeline, transfer,
+    update,
+};
+
+/// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a future compiles it.
+///
+/// # Errors
+/// The command failed.
+pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
+    let runtime = runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+    if let Command::Alone(options) = &arguments.command {
+        return runtime.block_on(alone::alone(options, &arguments.global));
+    }
+    runtime.block_on(run_client(arguments, &arguments.command)).map(|()| Exit::Ok.code())
+}
+
+async fn run_client(arguments: &Arguments, command: &Command) -> Done {
+    let as_json = arguments.global.json;
+    let client = || {
+        let config = RunArguments::default().load()?;
+        connect::connect(&arguments.global, &config)
+    };
+    match command {
+        Command::Run(_) | Command::Alone(_) => Ok(()),
+        Command::Install(options) => install::install(options, &arguments.global).await,
+        Command::Uninstall(options) => install::uninstall(options),
+        Command::Dev(options) => dev::dev(options, &arguments.global).await,
+        Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
+        Command::Members(options) => cluster::members(&client()?, options, as_json).await,
+        Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
+        Command::Events(options) => events::events(&client()?, options, as_json).await,
+        Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
+        Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,
+        Command::Bundle(BundleCommand::Open { bundle, key, output }) => {
+            bundle::open(bundle, key.as_deref(), output.as_deref())
+        }
+        Command::Bundle(command) => bundle::bundle(&client()?, command, as_json).await,
+        Command::Mail(command) => bundle::mail(&client()?, command).await,
+        Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
+        Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
+        Command::Shared => shared::shared(&client()?, as_json).await,
+        Command::Where(options) => cluster::key_location(&client()?, options, as_json).await,
+        Command::Invite(options) => cluster::invite(&client()?, options, as_json).await,
+        Command::Leave(options) => cluster::leave(&client()?, options, as_json).await,
+        Command::Remove(options) => cluster::remove(&client()?, options, as_json).await,
+        Command::Replace(options) => cluster::replace(&client()?, options, as_json).await,
+        Command::Drain(options) => cluster::drain(&client()?, options, as_json).await,
+        Command::Undrain(options) => cluster::undrain(&client()?, options, as_json).await,
+        Command::Plan(command) => plan::plan(&client()?, command, as_json).await,
+        Command::Recover(command) => recover::recover(command, as_json).await,
+        Command::Rescue(options) => rescue::rescue(options, as_json).await,
+        Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
+        Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
+        Command::Import(options) => transfer::import(&client()?, options, as_json).await,
+        Command::Export(options) => transfer::export(&client()?, options).await,
+        Command::Backup(options) => backup::make(&client()?, options).await,
+        Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
+        Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
+        Command::Task(command) => tasks::task(&client()?, command, as_json).await,
+        Command::Programs => tasks::programs(&client()?, as_json).await,
+        Command::Load(options) => load::load(&client()?, options, as_json).await,
+        Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
+        Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
+        Command::Token(command) => admin::token(&client()?, command, as_json).await,
+        Command::User(command) => admin::user(&client()?, command, as_json).await,
+        Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
+        Command::Config(ConfigCommand::Reload) => place::reload(&client()?, as_json).await,
+        Command::Config(command) => place::config(command, as_json),
+        Command::Doctor(options) => doctor::doctor(options, as_json).await,
+        Command::Version => {
+            status::version(as_json);
+            Ok(())
+        }
+        Command::Paths(options) => place::paths(options, as_json),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut Arguments::without_help(), "ringfort", &mut script);
+            output::raw(&script).map_err(|error| Failure::io("standard output", &error))
+        }
+    }
+}

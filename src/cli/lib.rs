@@ -1,0 +1,303 @@
+//! The command line has one file for each family of commands. [`client`] talks to a node, and [`output`] writes to the
+//! terminal.
+
+use std::path::PathBuf;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use crate::output::Failure;
+use ringfort_base::exit::Exit;
+
+pub mod admin;
+pub mod alone;
+pub mod audit;
+pub mod backup;
+pub mod bucket;
+pub mod bundle;
+pub mod ca;
+pub mod client;
+pub mod cluster;
+pub mod connect;
+pub mod crashes;
+pub mod dev;
+pub mod dispatch;
+pub mod doctor;
+pub mod events;
+pub mod install;
+mod invite;
+pub mod kv;
+pub mod load;
+pub mod logs;
+pub mod output;
+pub mod place;
+pub mod plan;
+pub mod prompt;
+pub mod recover;
+pub mod rescue;
+pub mod secret;
+pub mod shared;
+pub mod status;
+pub mod tasks;
+pub mod timeline;
+pub mod transfer;
+pub mod trust;
+pub mod update;
+
+/// A store for devices that survives the loss of a machine.
+#[derive(Parser, Debug)]
+#[command(
+    name = "ringfort",
+    version,
+    about,
+    propagate_version = true,
+    subcommand_required = true,
+    arg_required_else_help = true
+)]
+#[command(color = clap::ColorChoice::Never)]
+pub struct Arguments {
+    /// What to do
+    #[command(subcommand)]
+    pub command: Command,
+    /// The same for every command
+    #[command(flatten)]
+    pub global: Global,
+}
+
+/// Options of every command.
+#[derive(Parser, Debug, Clone, Default)]
+pub struct Global {
+    /// Print JSON for programs
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// Say more: which machine is asked; every alarm in full; with dev the logs
+    #[arg(short, long, global = true)]
+    pub verbose: bool,
+    /// The address of a machine, such as https://host.example:7480
+    #[arg(long, global = true, value_name = "URL")]
+    pub url: Option<String>,
+    /// A file with the token in its first line; `-` reads standard input, `credential:NAME` a systemd credential
+    #[arg(long, global = true, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// The certificate of the cluster, as `ringfort ca` prints it
+    #[arg(long, global = true, value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    // Accepted only to be refused with a reason.
+    #[arg(long = "token", global = true, hide = true)]
+    refused_token: Option<String>,
+    #[arg(long = "password", global = true, hide = true)]
+    refused_password: Option<String>,
+}
+
+impl Global {
+    /// Refuses what many would try: every process of the machine can read a command line.
+    ///
+    /// # Errors
+    /// A usage failure, without the secret in it.
+    pub fn check(&self) -> Result<(), Failure> {
+        let refuse = |flag: &str, instead: &str| {
+            let reason = "a secret on a command line can be read by every process of this machine";
+            Err(Failure::new(Exit::Usage, format!("{flag}: {reason}; {instead}; nothing was sent")))
+        };
+        if self.refused_token.is_some() {
+            return refuse("--token", "give --token-file FILE or set RINGFORT_TOKEN, and replace this token");
+        }
+        if self.refused_password.is_some() {
+            return refuse("--password", "give --password-file FILE, and choose another password");
+        }
+        Ok(())
+    }
+}
+
+/// Commands by purpose. Help shows them so.
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Run", &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "version"]),
+    (
+        "Look",
+        &[
+            "status",
+            "members",
+            "timeline",
+            "logs",
+            "crashes",
+            "ring",
+            "where",
+            "events",
+            "shared",
+            "log-level",
+            "bundle",
+            "mail",
+        ],
+    ),
+    ("Data", &["bucket", "kv", "import", "export", "backup", "restore", "load"]),
+    ("Tasks", &["alone", "task", "programs"]),
+    ("Access", &["user", "token", "audit", "ca"]),
+    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update"]),
+    ("Repair", &["doctor", "rescue", "recover"]),
+];
+
+impl Arguments {
+    /// Reads the command line.
+    ///
+    /// # Errors
+    /// What is wrong with it, or the help that was asked for.
+    pub fn read() -> Result<Self, clap::Error> {
+        Self::from_arg_matches(&Self::grouped().try_get_matches()?)
+    }
+
+    /// The same for completions and the manual: `help` names each command again, which would double them.
+    #[must_use]
+    pub fn without_help() -> clap::Command {
+        Self::grouped().disable_help_subcommand(true)
+    }
+
+    /// The command line, with its commands by purpose.
+    #[must_use]
+    pub fn grouped() -> clap::Command {
+        let command = Self::command();
+        let about =
+            |name: &str| command.find_subcommand(name).and_then(clap::Command::get_about).map(ToString::to_string);
+        let group = |(title, names): (&str, &[&str])| {
+            let lines = names.iter().map(|name| format!("  {name:<12} {}\n", about(name).unwrap_or_default()));
+            format!("{title}:\n{}\n", lines.collect::<String>())
+        };
+        let groups: String = GROUPS.into_iter().map(group).collect();
+        let template = format!(
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\n\n{groups}Options:\n{{options}}\n"
+        );
+        command.help_template(template)
+    }
+}
+
+/// Commands.
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Install Ringfort as a service that starts with this machine
+    Install(install::InstallArguments),
+    /// Remove the service; the data stays
+    Uninstall(install::UninstallArguments),
+    /// Run Ringfort in this terminal
+    Run(place::RunArguments),
+    /// Try it out: a cluster on this machine, in one directory
+    Dev(dev::DevArguments),
+    /// The cluster on one screen
+    Status,
+    /// All machines, with their state and figures
+    Members(cluster::MembersArguments),
+    /// Where data is, and what is being copied
+    Ring(cluster::RingArguments),
+    /// What happens, as one machine sees it
+    Events(events::EventsArguments),
+    /// What changed, and why
+    Timeline(timeline::TimelineArguments),
+    /// Crash reports of all machines
+    Crashes {
+        /// list, if nothing else is said
+        #[command(subcommand)]
+        command: Option<crashes::CrashesCommand>,
+    },
+    /// All that is known of the cluster in one file, for your vendor's support
+    #[command(subcommand)]
+    Bundle(bundle::BundleCommand),
+    /// Mail to the operator
+    #[command(subcommand)]
+    Mail(bundle::MailCommand),
+    /// The logs of all machines
+    Logs(logs::LogsArguments),
+    /// Change for a while how much is logged
+    LogLevel(logs::LogLevelArguments),
+    /// What machines share, and what stops without it
+    Shared,
+    /// The machines that have a key, and their copies of it
+    Where(cluster::WhereArguments),
+    /// Print the command that adds a machine; list or remove invites
+    Invite(cluster::InviteArguments),
+    /// Take a machine out; its data is copied to the others first
+    Leave(cluster::LeaveArguments),
+    /// Remove a machine that never comes back
+    Remove(cluster::RemoveArguments),
+    /// Put a new machine in the place of another
+    Replace(cluster::ReplaceArguments),
+    /// Ask devices to use other machines, for maintenance
+    Drain(cluster::DrainArguments),
+    /// Let devices use a machine again
+    Undrain(cluster::UndrainArguments),
+    /// Look at what would be copied, and start it
+    #[command(subcommand)]
+    Plan(plan::PlanCommand),
+    /// Continue after most machines are lost for ever
+    #[command(subcommand)]
+    Recover(recover::RecoverCommand),
+    /// Why Ringfort does not start here, and what to do
+    Rescue(rescue::RescueArguments),
+    /// Make, list, change and remove buckets
+    #[command(subcommand)]
+    Bucket(bucket::BucketCommand),
+    /// Read and write values
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    /// Import a CSV or NDJSON file
+    Import(transfer::ImportArguments),
+    /// Export a bucket to a file
+    Export(transfer::ExportArguments),
+    /// Save everything in one file
+    Backup(backup::BackupArguments),
+    /// Restore a backup, or one of its buckets
+    Restore(backup::RestoreArguments),
+    /// Update all machines to another release, one after the other
+    Update {
+        /// status, if nothing else is said
+        #[command(subcommand)]
+        command: Option<update::UpdateCommand>,
+    },
+    /// Run a command on one machine at a time; another takes over if it fails
+    Alone(alone::AloneArguments),
+    /// Jobs that run by a schedule, once for the whole cluster
+    #[command(subcommand)]
+    Task(tasks::TaskCommand),
+    /// Programs that run tasks or stand by for them
+    Programs,
+    /// Measure how fast the cluster is
+    Load(load::LoadArguments),
+    /// Make, list and remove tokens of devices and programs
+    #[command(subcommand)]
+    Token(admin::TokenCommand),
+    /// Add, list and remove people who sign in
+    #[command(subcommand)]
+    User(admin::UserCommand),
+    /// Who changed what
+    Audit(audit::AuditArguments),
+    /// Print the code that makes the first user
+    ClaimCode,
+    /// Print or fetch the certificate that devices and browsers trust
+    Ca(ca::CaArguments),
+    /// Show, check or reload the configuration
+    #[command(subcommand)]
+    Config(place::ConfigCommand),
+    /// Check all files and stored data
+    Doctor(doctor::DoctorArguments),
+    /// Print the release
+    Version,
+    /// Print where files are
+    Paths(place::RunArguments),
+    /// Print completions for a shell
+    Completions {
+        /// bash, zsh, fish, elvish or powershell
+        shell: clap_complete::Shell,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::{Arguments, GROUPS};
+
+    #[test]
+    fn each_command_is_in_one_group() {
+        let command = Arguments::grouped();
+        let commands: BTreeSet<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        assert_eq!(grouped.iter().copied().collect::<BTreeSet<_>>(), commands);
+        assert_eq!(grouped.len(), commands.len());
+    }
+}

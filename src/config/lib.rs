@@ -1,0 +1,528 @@
+//! The configuration comes from built-in defaults, `ringfort.toml`, `RINGFORT_*` and flags. Each source overrides the
+//! ones before it, and each value records its source. An unknown key is an error that names its line and the nearest
+//! known key.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use toml_edit::Document;
+
+use ringfort_base::limits::DISK_RESERVE_BYTES;
+use ringfort_base::listen::Listen;
+use ringfort_base::{file, redact, time};
+use ringfort_proto::kv::backup::Schedule;
+
+mod check;
+mod keys;
+pub mod lenient;
+mod recipient;
+mod text;
+
+use check::{check_name, check_ports, parse_size, words};
+use keys::KEYS;
+pub use recipient::recipient;
+use text::{line_and_column, text_of, text_of_file};
+
+/// Where a value came from; later ones win.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Source {
+    Default,
+    /// A file and its line.
+    File(PathBuf, usize),
+    Environment(String),
+    /// A flag of the command line.
+    Flag(&'static str),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::File(path, line) => write!(f, "{}:{line}", path.display()),
+            Self::Environment(name) => f.write_str(name),
+            Self::Flag(name) => write!(f, "--{name}"),
+        }
+    }
+}
+
+/// What is wrong with the configuration. Nothing was started.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{place}: {reason}")]
+pub struct ConfigError {
+    /// File with line and column, variable or flag.
+    pub place: String,
+    /// What is wrong and what would do.
+    pub reason: String,
+}
+
+/// The file that is read where no other is named and it is in the data directory.
+pub const FILE: &str = "ringfort.toml";
+/// And else this one, where it exists.
+pub const DEFAULT_FILE: &str = "/etc/ringfort/ringfort.toml";
+/// In the data directory of a machine that has not joined yet: what lets it in.
+pub const JOIN_FILE: &str = "join";
+/// The installed data directory.
+pub const INSTALLED_DATA: &str = "/var/lib/ringfort";
+/// The control socket that goes with it.
+const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
+/// Before the name of every variable.
+const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
+/// Variables of ours that are not configuration of a node.
+const OTHER_VARIABLES: [&str; 18] = [
+    "RINGFORT_URL",
+    "RINGFORT_TOKEN",
+    "RINGFORT_CA",
+    "RINGFORT_FENCE",
+    "RINGFORT_WORKER_OF",
+    "RINGFORT_DECK",
+    "RINGFORT_COURIER",
+    "RINGFORT_RESCUE",
+    "RINGFORT_DIE_WITH",
+    "RINGFORT_COMMIT",
+    "RINGFORT_CONFIG",
+    "RINGFORT_TEST_CUT_FILE",
+    "RINGFORT_TEST_RELEASE",
+    "RINGFORT_TEST_PROBATION",
+    "RINGFORT_LAUNCHED_BY",
+    "RINGFORT_LISTENERS",
+    "RINGFORT_INSTALLED",
+    "RINGFORT_REHEARSAL",
+];
+
+/// One key with its value.
+#[derive(Debug, Clone, Copy)]
+pub struct Row<'a> {
+    pub key: &'static str,
+    pub value: &'a str,
+    pub source: &'a Source,
+    /// Whether a reload changes it without a restart.
+    pub live: bool,
+    pub help: &'static str,
+}
+
+/// All values with their sources.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    values: BTreeMap<&'static str, (String, Source)>,
+    /// Worth saying, not worth stopping for.
+    pub warnings: Vec<String>,
+}
+
+impl Config {
+    /// Reads all sources in their order.
+    ///
+    /// # Errors
+    /// [`ConfigError`] for the first thing wrong.
+    pub fn load(
+        file: Option<&Path>,
+        environment: impl Iterator<Item = (OsString, OsString)>,
+        flags: &[(&'static str, String)],
+    ) -> Result<Self, ConfigError> {
+        let defaults = KEYS.iter().map(|key| (key.name, (key.default.to_owned(), Source::Default)));
+        let mut config = Self { values: defaults.collect(), warnings: Vec::new() };
+        let environment: Vec<_> = environment.collect();
+        if let Some(file) = file.map(Path::to_owned).or_else(|| file_of(&environment, flags)) {
+            config.read_file(&file, &text_of_file(&file)?)?;
+        }
+        config.read_environment(environment.into_iter())?;
+        for (name, value) in flags {
+            config.set(name, value.clone(), Source::Flag(name))?;
+        }
+        config.check_pair("tls_cert", "tls_key")?;
+        config.check_pair("tls_key", "tls_cert")?;
+        config.check_pair("mail_server", "mail_to")?;
+        Ok(config)
+    }
+
+    /// Either key is worth nothing without the other.
+    fn check_pair(&self, given: &str, other: &str) -> Result<(), ConfigError> {
+        if self.value(given).is_empty() || !self.value(other).is_empty() {
+            return Ok(());
+        }
+        let place = self.values.get(given).map_or_else(String::new, |(_, source)| source.to_string());
+        Err(ConfigError { place, reason: format!("`{given}` needs `{other}` beside it; give both or none") })
+    }
+
+    /// Reads what a file could hold, over the defaults.
+    ///
+    /// # Errors
+    /// [`ConfigError`] for the first thing wrong.
+    pub fn from_text(text: &str) -> Result<Self, ConfigError> {
+        let mut config = Self::load(None, std::iter::empty(), &[])?;
+        config.read_file(Path::new("ringfort.toml"), text)?;
+        Ok(config)
+    }
+
+    fn read_file(&mut self, path: &Path, text: &str) -> Result<(), ConfigError> {
+        let at = |offset: Option<usize>| {
+            let (line, column) = line_and_column(text, offset.unwrap_or(0));
+            format!("{}:{line}:{column}", path.display())
+        };
+        let document = Document::parse(text).map_err(|error| ConfigError {
+            place: at(error.span().map(|span| span.start)),
+            reason: error.message().to_owned(),
+        })?;
+        for (name, item) in document.as_table() {
+            let key_span = document.as_table().key(name).and_then(toml_edit::Key::span);
+            let place = at(key_span.map(|span| span.start));
+            let Some(key) = KEYS.iter().find(|key| key.name == name) else {
+                return Err(ConfigError { place, reason: unknown(name) });
+            };
+            let value = text_of(item).ok_or_else(|| ConfigError {
+                place: place.clone(),
+                reason: format!("`{name}` must be text in quotes, a number, or a list of them"),
+            })?;
+            let line = line_and_column(text, item.span().map_or(0, |span| span.start)).0;
+            let checked =
+                (key.check)(&value).and_then(|()| if name == "listen" { check_ports(&value) } else { Ok(()) });
+            let checked = checked.map_err(|reason| redact::addresses(&reason));
+            checked.map_err(|reason| ConfigError { place, reason: format!("`{name}`: {reason}") })?;
+            self.values.insert(key.name, (value, Source::File(path.to_owned(), line)));
+        }
+        Ok(())
+    }
+
+    fn read_environment(&mut self, environment: impl Iterator<Item = (OsString, OsString)>) -> Result<(), ConfigError> {
+        for (variable, value) in environment {
+            // Others may have names and values that are no text.
+            let Ok(variable) = variable.into_string() else { continue };
+            let Some(name) = variable.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
+            if OTHER_VARIABLES.contains(&variable.as_str()) {
+                continue;
+            }
+            match KEYS.iter().find(|key| key.name == name.to_ascii_lowercase()) {
+                Some(key) => {
+                    let not_text = |_| ConfigError { place: variable.clone(), reason: "is not UTF-8 text".to_owned() };
+                    let value = value.into_string().map_err(not_text)?;
+                    self.set(key.name, value, Source::Environment(variable))?;
+                }
+                None => self.warnings.push(format!("{variable}: {}", unknown(&name.to_ascii_lowercase()))),
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, name: &str, value: String, source: Source) -> Result<(), ConfigError> {
+        let key = KEYS
+            .iter()
+            .find(|key| key.name == name)
+            .ok_or_else(|| ConfigError { place: source.to_string(), reason: unknown(name) })?;
+        let checked = (key.check)(&value).map_err(|reason| redact::addresses(&reason));
+        checked.map_err(|reason| ConfigError { place: source.to_string(), reason })?;
+        self.values.insert(key.name, (value, source));
+        Ok(())
+    }
+
+    fn value(&self, name: &str) -> &str {
+        self.values.get(name).map_or("", |(value, _)| value.as_str())
+    }
+
+    /// Every key with its value.
+    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        KEYS.iter().filter_map(|key| {
+            let (value, source) = self.values.get(key.name)?;
+            Some(Row { key: key.name, value, source, live: key.live, help: key.help })
+        })
+    }
+
+    /// These values, with those of `other` where a reload may change them.
+    #[must_use]
+    pub fn with_live_values_of(&self, other: &Self) -> Self {
+        let mut values = self.values.clone();
+        for key in KEYS.iter().filter(|key| key.live) {
+            if let Some(value) = other.values.get(key.name) {
+                values.insert(key.name, value.clone());
+            }
+        }
+        Self { values, warnings: other.warnings.clone() }
+    }
+
+    /// The keys that have another value in `other`.
+    #[must_use]
+    pub fn differing(&self, other: &Self) -> Vec<&'static str> {
+        let names = KEYS.iter().map(|key| key.name);
+        names.filter(|name| self.value(name) != other.value(name)).collect()
+    }
+
+    /// The data directory.
+    #[must_use]
+    pub fn data(&self) -> PathBuf {
+        self.value("data").into()
+    }
+
+    /// The node's name; the host's where none is given.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let given = self.value("name");
+        if !given.is_empty() {
+            return given.to_owned();
+        }
+        // Not the file in /etc: an image that is started on many machines has one for all of them, or none.
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        if check_name(&host).is_ok() && !host.is_empty() { host } else { "n1".to_owned() }
+    }
+
+    /// Addresses for devices and programs.
+    #[must_use]
+    pub fn listen(&self) -> Vec<Listen> {
+        words(self.value("listen")).filter_map(|url| Listen::parse(url).ok()).collect()
+    }
+
+    /// Further names and addresses for the node's own certificate.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        words(self.value("names")).map(str::to_owned).collect()
+    }
+
+    /// `HOST:PORT` of what tasks may call besides this machine.
+    #[must_use]
+    pub fn may_call(&self) -> Vec<String> {
+        words(self.value("may_call")).map(str::to_owned).collect()
+    }
+
+    /// Origins of web pages that may use the data routes.
+    #[must_use]
+    pub fn cors_origins(&self) -> Vec<String> {
+        words(self.value("cors_origins")).map(str::to_owned).collect()
+    }
+
+    /// The most content that one TLS record carries to a client, if the operator set a limit.
+    #[must_use]
+    pub fn tls_record_bytes(&self) -> Option<usize> {
+        self.given("tls_record_bytes").and_then(|bytes| bytes.parse().ok())
+    }
+
+    /// The file that values came from, if any did.
+    #[must_use]
+    pub fn file(&self) -> Option<&Path> {
+        self.values.values().find_map(|(_, source)| match source {
+            Source::File(path, _) => Some(path.as_path()),
+            Source::Default | Source::Environment(_) | Source::Flag(_) => None,
+        })
+    }
+
+    /// The customer's certificate and key, where both are named.
+    ///
+    /// # Errors
+    /// [`ConfigError`] where a credential was not handed over.
+    pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
+        let locate = |name: &str| {
+            let place = self.values.get(name).map_or_else(String::new, |(_, source)| source.to_string());
+            file::locate(self.value(name)).map_err(|error| ConfigError { place, reason: format!("`{name}`: {error}") })
+        };
+        let given = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
+        if given { Ok(Some((locate("tls_cert")?, locate("tls_key")?))) } else { Ok(None) }
+    }
+
+    /// The local control socket.
+    #[must_use]
+    pub fn control_socket(&self) -> PathBuf {
+        match self.value("control_socket") {
+            "" => control_socket_of(&self.data()),
+            given => given.into(),
+        }
+    }
+
+    /// Where other nodes are listened to.
+    #[must_use]
+    pub fn peer_listen(&self) -> Option<SocketAddr> {
+        self.value("peer_listen").parse().ok()
+    }
+
+    /// Where other nodes reach this one, where that is not where it listens.
+    #[must_use]
+    pub fn advertise(&self) -> Vec<String> {
+        words(self.value("advertise")).map(str::to_owned).collect()
+    }
+
+    /// What fails together with this node, where somebody said so.
+    #[must_use]
+    pub fn zone(&self) -> Option<String> {
+        self.given("zone").map(str::to_owned)
+    }
+
+    /// The share of this node, where somebody said so.
+    #[must_use]
+    pub fn weight(&self) -> Option<u32> {
+        self.given("weight").and_then(|weight| weight.parse().ok())
+    }
+
+    /// Whether plans wait for an operator, where somebody said so.
+    #[must_use]
+    pub fn plans_wait(&self) -> Option<bool> {
+        self.given("layout_commit").map(|who| who == "manual")
+    }
+
+    /// What is not just the default.
+    fn given(&self, name: &str) -> Option<&str> {
+        self.values.get(name).filter(|(_, source)| *source != Source::Default).map(|(value, _)| value.as_str())
+    }
+
+    /// Free bytes below which writes are refused.
+    #[must_use]
+    pub fn disk_reserve(&self) -> u64 {
+        parse_size(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
+    }
+
+    /// When and where backups are made.
+    #[must_use]
+    pub fn backups(&self) -> Option<Schedule> {
+        let every = Duration::from_millis(time::parse_duration_ms(self.value("backup_every")).ok()?);
+        let keep = self.value("backup_keep").parse().ok()?;
+        self.given("backup_dir").filter(|dir| !dir.is_empty()).map(|dir| Schedule { dir: dir.into(), every, keep })
+    }
+
+    /// Files with keys of vendors.
+    #[must_use]
+    pub fn update_keys(&self) -> Vec<PathBuf> {
+        words(self.value("update_keys")).map(PathBuf::from).collect()
+    }
+
+    /// The vendor's list of releases.
+    #[must_use]
+    pub fn update_url(&self) -> Option<String> {
+        self.named("update_url")
+    }
+
+    /// Where diagnostics bundles may be sent.
+    #[must_use]
+    pub fn support_url(&self) -> Option<String> {
+        self.named("support_url")
+    }
+
+    /// To whom they are encrypted.
+    #[must_use]
+    pub fn support_key(&self) -> Option<[u8; 32]> {
+        recipient(self.value("support_key"))
+    }
+
+    /// The proxy to the vendor, and the authorities that its servers are checked by, where they are named.
+    #[must_use]
+    pub fn way_out(&self) -> (Option<String>, Option<PathBuf>) {
+        (self.named("update_proxy"), self.named("update_ca").map(PathBuf::from))
+    }
+
+    /// A value that is no more than a text, where there is one.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<String> {
+        Some(self.value(name)).filter(|value| !value.is_empty()).map(str::to_owned)
+    }
+
+    /// What is logged.
+    #[must_use]
+    pub fn log(&self) -> &str {
+        self.value("log")
+    }
+}
+
+/// Where the control socket of a data directory is by default.
+#[must_use]
+pub fn control_socket_of(data: &Path) -> PathBuf {
+    if data == Path::new(INSTALLED_DATA) { INSTALLED_SOCKET.into() } else { data.join("ctl.sock") }
+}
+
+/// What a node reads where nobody names a file: its own, or the machine's.
+fn file_of(environment: &[(OsString, OsString)], flags: &[(&'static str, String)]) -> Option<PathBuf> {
+    let flag = flags.iter().find(|(name, _)| *name == "data").map(|(_, value)| PathBuf::from(value));
+    let variable = environment.iter().find(|(name, _)| name == "RINGFORT_DATA").map(|(_, value)| PathBuf::from(value));
+    let file = file_beside(&flag.or(variable).unwrap_or_else(|| INSTALLED_DATA.into()));
+    file.exists().then_some(file)
+}
+
+/// The one in a data directory, where there is one; else the machine's.
+#[must_use]
+pub fn file_beside(data: &Path) -> PathBuf {
+    let own = data.join(FILE);
+    if own.exists() { own } else { DEFAULT_FILE.into() }
+}
+
+fn unknown(name: &str) -> String {
+    let nearest = KEYS.iter().min_by_key(|key| distance(name, key.name)).map_or("", |key| key.name);
+    format!("`{}` is not a key; did you mean `{nearest}`?", name.escape_default())
+}
+
+/// Levenshtein's distance: insertions, removals and replacements between two words.
+fn distance(a: &str, b: &str) -> usize {
+    let b: Vec<char> = b.chars().collect();
+    let mut row: Vec<usize> = (0..=b.len()).collect();
+    for (i, from) in a.chars().enumerate() {
+        let mut next = vec![i + 1];
+        for (j, to) in b.iter().enumerate() {
+            let cost = |at: usize, row: &[usize]| row.get(at).copied().unwrap_or(usize::MAX - 1);
+            let replace = cost(j, &row) + usize::from(from != *to);
+            next.push(replace.min(cost(j + 1, &row) + 1).min(cost(j, &next) + 1));
+        }
+        row = next;
+    }
+    row.last().copied().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::{Config, Source};
+
+    fn read(text: &str) -> Result<Config, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("r.toml");
+        std::fs::write(&path, text).unwrap();
+        Config::load(Some(&path), std::iter::empty(), &[])
+            .map_err(|error| error.to_string().replace(&format!("{}", dir.path().display()), ""))
+    }
+
+    #[test]
+    fn an_unknown_key_is_named_with_its_line_and_its_neighbour() {
+        let error = read("# a comment\nlisten = \"http://127.0.0.1:1\"\n  dsik_reserve = \"1GiB\"\n").unwrap_err();
+        assert_eq!(error, "/r.toml:3:3: `dsik_reserve` is not a key; did you mean `disk_reserve`?");
+    }
+
+    #[test]
+    fn a_bad_value_or_syntax_is_refused_with_its_place() {
+        for bad in [
+            "listen = \"http://0.0.0.0:80\"",
+            "listen = \"127.0.0.1:80\"",
+            "listen = \"http://127.0.0.1:65536\"",
+            "listen = [\"http://127.0.0.1:1\", \"ftp://x\"]",
+            "disk_reserve = \"12\"",
+            "disk_reserve = 12",
+            "data = \"a\"\ndata = \"b\"",
+            "data = ",
+            "tls_record_bytes = 511",
+            "tls_record_bytes = 16385",
+            "cors_origins = '*'",
+            "cors_origins = 'null'",
+            "cors_origins = 'panel.example'",
+            "cors_origins = 'https://*.example'",
+            "cors_origins = 'https://panel.example/'",
+            "cors_origins = 'https://panel.example:443'",
+            "cors_origins = 'https://panel.example:x'",
+        ] {
+            let error = read(bad).unwrap_err();
+            assert!(error.starts_with("/r.toml:"), "{bad}: {error}");
+        }
+    }
+
+    #[test]
+    fn later_sources_win_and_are_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("r.toml");
+        std::fs::write(&path, "name = \"a\"\ndata = \"/a\"\nlog = \"warn\"\n").unwrap();
+        let environment = [("RINGFORT_DATA", "/b"), ("RINGFORT_LOG", "debug"), ("RINGFORT_DTA", "x"), ("HOME", "/")];
+        let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into()));
+        let config = Config::load(Some(&path), environment, &[("log", "error".to_owned())]).unwrap();
+        let source = |name: &str| {
+            config.rows().find(|row| row.key == name).map(|row| (row.value.to_owned(), row.source.clone()))
+        };
+        assert_eq!(source("name"), Some(("a".into(), Source::File(path.clone(), 1))));
+        assert_eq!(source("data"), Some(("/b".into(), Source::Environment("RINGFORT_DATA".into()))));
+        assert_eq!(source("log"), Some(("error".into(), Source::Flag("log"))));
+        assert_eq!(source("listen").map(|row| row.1), Some(Source::Default));
+        assert_eq!(config.warnings, ["RINGFORT_DTA: `dta` is not a key; did you mean `data`?"]);
+        assert_eq!(config.control_socket(), Path::new("/b/ctl.sock"));
+    }
+}

@@ -1,0 +1,27 @@
+//! A whole cluster in one thread under one seed: the shipped cores over twins of the network, the journal and the index,
+//! under every fault that the house is built for, against a reference that knows only what clients were told.
+//!
+//! The same seed gives the same run. A run in which a fault of its plan never hit has shown nothing and is rejected.
+
+mod campaign;
+mod check;
+mod client;
+mod control;
+mod disk;
+mod faults;
+mod io;
+mod marks;
+mod net;
+mod node;
+mod queue;
+mod rng;
+pub mod tasks;
+mod wire;
+mod words;
+mod world;
+
+pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
+pub use check::Promise;
+pub use faults::Fault;
+pub use ringfort_proto::mutant::Mutant;
+pub use world::{Plan, Report, run};

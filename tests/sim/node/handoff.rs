@@ -1,0 +1,196 @@
+//! A node that becomes an owner: it merges its partitions from the old ones; and one that is no owner any more forgets.
+
+use std::collections::BTreeMap;
+
+use crate::control::View;
+use crate::disk::{KeyId, Record};
+use crate::io::Io;
+use crate::marks::Note;
+use crate::node::coordinate::{BUDGET, Work};
+use crate::node::{Job, Node, Then};
+use crate::wire::{Ask, Tell};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_proto::cluster::handoff::{Effect, Here, Pull};
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::mutant::Mutant;
+
+/// A partition on its way here.
+#[derive(Debug)]
+pub struct Pulling {
+    sources: Sources,
+    pull: Pull<KeyId>,
+}
+
+/// The partitions on their way.
+pub type Pulls = BTreeMap<PartitionId, Pulling>;
+
+impl Node {
+    /// Begins to merge the partitions that this node is to own, and gives up those that it is not to own any more.
+    pub(super) fn pull_slots(&mut self, io: &mut Io, view: &View) {
+        let numbers = view.numbers();
+        for (partition, assignment) in view.layout.assignments() {
+            let done = self.marks.newest.synced.get(&partition).copied().unwrap_or(0);
+            let Some(sources) = assignment.sources(self.id, &numbers).into_iter().find(|sources| sources.since > done)
+            else {
+                self.pulls.remove(&partition);
+                continue;
+            };
+            if self.pulls.get(&partition).is_some_and(|pulling| pulling.sources == sources) {
+                self.pull_on(io, partition, Pull::handle_timeout);
+                continue;
+            }
+            if !io.partition_of.contains(&partition) {
+                // Nothing can be in it.
+                self.note(io, Note::Synced(partition, sources.since));
+                continue;
+            }
+            let from = self.nearest(io, sources.from());
+            let here = match self.pulls.get(&partition) {
+                _ if assignment.now.is_synced(self.id) => Here::All,
+                Some(before) => before.pull.here(),
+                None => Here::Nothing,
+            };
+            let pull = Pull::new(self.id, from, here);
+            self.pulls.insert(partition, Pulling { sources, pull });
+            if !self.see_whether_enough(io, partition) {
+                self.pull_on(io, partition, |pull, now_ms| pull.go_on(now_ms));
+            }
+        }
+    }
+
+    /// Tells a pull something, and does what it wants done.
+    fn pull_on(&mut self, io: &mut Io, partition: PartitionId, tell: impl FnOnce(&mut Pull<KeyId>, u64)) {
+        let now_ms = io.now_ms();
+        let Some(pulling) = self.pulls.get_mut(&partition) else { return };
+        tell(&mut pulling.pull, now_ms);
+        while let Some(pulling) = self.pulls.get_mut(&partition)
+            && let Some(effect) = pulling.pull.poll_effect()
+        {
+            let epoch = pulling.sources.epoch;
+            let (from, question, ask) = match effect {
+                Effect::AskObjects { from, question, after } => (from, question, Ask::PageOfObjects(partition, after)),
+                Effect::AskDigests { from, question, after } => (from, question, Ask::PageOfDigests(partition, after)),
+                Effect::AskThese { from, question, places } => (from, question, Ask::These(partition, places)),
+                Effect::Merged { .. } => {
+                    if !self.see_whether_enough(io, partition)
+                        && let Some(pulling) = self.pulls.get_mut(&partition)
+                    {
+                        pulling.pull.go_on(now_ms);
+                    }
+                    continue;
+                }
+            };
+            let job = self.new_job(io, Job::new(Work::Question { partition, question }));
+            self.ask(io, from, job, epoch, ask);
+        }
+    }
+
+    fn see_whether_enough(&mut self, io: &mut Io, partition: PartitionId) -> bool {
+        let Some(pulling) = self.pulls.get(&partition) else { return false };
+        if !pulling.sources.enough(pulling.pull.merged()) {
+            return false;
+        }
+        let since = pulling.sources.since;
+        self.pulls.remove(&partition);
+        io.trace(|| format!("n{} has merged {partition:?} for the list of version {since}", self.id));
+        let highest = self.highest.get(&partition).copied().flatten();
+        self.note(io, Note::Purged(partition, highest));
+        self.note(io, Note::Synced(partition, since));
+        true
+    }
+
+    /// An answer to a question about a partition.
+    pub(super) fn told_of_partition(
+        &mut self,
+        io: &mut Io,
+        question: u64,
+        partition: PartitionId,
+        floor: u64,
+        tell: Tell,
+    ) {
+        match tell {
+            Tell::Objects(objects, more) => {
+                let (count, last) = (objects.len(), objects.last().map(|(place, _)| *place));
+                self.pull_on(io, partition, |pull, now_ms| pull.objects(question, count, last, more, now_ms));
+                let view = self.view(io);
+                for (place, object) in objects {
+                    let kind = view.buckets[io.bucket_of[usize::from(place)]].kind;
+                    if !self.merge_for(io, place, &object, (kind, floor), Then::Pulled { partition, question }) {
+                        return self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
+                    }
+                }
+            }
+            Tell::Digests(digests, more) => {
+                let last = digests.last().map(|(place, _)| *place);
+                let mine =
+                    |place: KeyId| self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint);
+                let differs = |(place, theirs): &(KeyId, u64)| mine(*place) != Some(*theirs);
+                let (differing, same): (Vec<_>, Vec<_>) = digests.iter().partition(|digest| differs(digest));
+                let differing = differing.into_iter().map(|(place, _)| place).collect();
+                // What is the same here may be on its way to the disk still; the partition counts as merged only behind it.
+                let waits = same.iter().any(|(place, _)| !self.disk.is_durable(*place));
+                if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
+                    let then = Then::Compared { partition, question, differing, last, more };
+                    return self.submit(io, Record::Barrier, Some(then));
+                }
+                self.compared(io, partition, question, differing, last, more);
+            }
+            _ => self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms)),
+        }
+    }
+
+    /// What a source has is compared with what is durable here.
+    pub(super) fn compared(
+        &mut self,
+        io: &mut Io,
+        partition: PartitionId,
+        question: u64,
+        differing: Vec<KeyId>,
+        last: Option<KeyId>,
+        more: bool,
+    ) {
+        self.pull_on(io, partition, |pull, now_ms| pull.digests(question, differing, last, more, now_ms));
+    }
+
+    /// An object of a partition is stored.
+    pub(super) fn pulled(&mut self, io: &mut Io, partition: PartitionId, question: u64) {
+        self.pull_on(io, partition, |pull, now_ms| pull.stored(question, now_ms));
+    }
+
+    /// Removes what this node has no business with any more.
+    pub(super) fn forget(&mut self, io: &mut Io, view: &View) {
+        let mut forgot = false;
+        for number in 0..io.bucket_of.len() {
+            let (partition, bucket) = (io.partition_of[number], &view.buckets[io.bucket_of[number]]);
+            if self.disk.newest.objects[number].is_none() {
+                continue;
+            }
+            if view.layout.may_forget(self.id, partition, bucket.numbers) {
+                io.trace(|| format!("n{} forgets k{number}", self.id));
+                self.submit(io, Record::Forgotten(KeyId::try_from(number).unwrap_or_default()), None);
+                forgot = true;
+            }
+        }
+        if forgot {
+            self.begin_incarnation();
+        }
+    }
+
+    /// An owner that was silent is told what it missed.
+    pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, place: KeyId) {
+        let assignment = Self::assignment(view, io.partition_of[usize::from(place)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
+        let object = self.disk.durable.objects[usize::from(place)].clone();
+        let owns = assignment.is_owner(to, bucket.numbers);
+        let Some(object) = object.filter(|_| owns) else {
+            self.hints.remove(&(to, place));
+            return;
+        };
+        let (epoch, given_up_at) = (assignment.epoch, io.queue.now() + BUDGET);
+        let mut hint = Job::new(Work::Hint { to, place });
+        hint.given_up_at = given_up_at;
+        let job = self.new_job(io, hint);
+        self.ask(io, to, job, epoch, Ask::Merge(place, object, 0));
+    }
+}

@@ -1,0 +1,135 @@
+//! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
+//! caught. `RINGFORT_SEEDS` sets how many seeds are run.
+
+use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, Mutant, Plan, Promise, run, tasks, yardstick};
+
+/// Seeds within which a mutant has to be caught.
+const MUTANT_SEEDS: u64 = 200;
+/// Caught by few of thousands of seeds, as they take a slow disk and a lagging view at the very same moment: looked for by
+/// hand (docs/adr/0017-simulator.md).
+const RARE: [Mutant; 2] = [Mutant::CountWhatCameTooLate, Mutant::SyncedBeforeItIsDurable];
+
+#[test]
+fn no_seed_breaks_a_promise() {
+    let seeds = std::env::var("RINGFORT_SEEDS").map_or(200, |seeds| seeds.parse().unwrap());
+    let campaign = Campaign::run(0, seeds, None);
+    println!("{}", campaign.in_words());
+    if let Some((_, report)) = &campaign.violation {
+        report.trace.iter().for_each(|line| println!("{line}"));
+    }
+    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert_eq!(campaign.accepted, seeds, "too many runs in which a fault never hit");
+}
+
+#[test]
+fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
+    // In this run a deletion meets a higher stamp after its coordinator has given the key up.
+    let report = run(&Plan { seed: 4734, faults: None, traced: false, mutant: None, looks_for: None });
+    assert!(report.violation.is_none(), "{}", report.in_words());
+}
+
+#[test]
+fn a_tombstone_that_a_read_brings_back_is_purged_again() {
+    for seed in [3289, 7914] {
+        let report = run(&Plan { seed, faults: None, traced: false, mutant: None, looks_for: None });
+        assert_eq!(report.violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_thousand_seconds_pass_in_one() {
+    // Three nodes, fifty operations a second, and whatever may go wrong with them.
+    let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];
+    let paces = (0..5).map(|_| {
+        let campaign = Campaign::of(0, 20, None, Some(&rough));
+        assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+        // On a machine that does the yardstick's work in half a second.
+        campaign.pace() * yardstick() / 0.5
+    });
+    let paces: Vec<f64> = paces.collect();
+    assert!(paces.iter().any(|pace| *pace >= 1000.0), "{paces:?}");
+}
+
+#[test]
+fn every_mutant_is_caught() {
+    // By what devices see of it, not by the bookkeeping alone: only the named promise counts as broken.
+    let broken = |mutant| match mutant {
+        Mutant::MergeDropsASibling => Promise::Kept,
+        Mutant::LwwAcksALoser | Mutant::CollectATombstoneEarly => Promise::Gone,
+        Mutant::AckAtWMinusOne
+        | Mutant::SkipTheFsync
+        | Mutant::ReuseAnIncarnation
+        | Mutant::ReadAtRMinusOne
+        | Mutant::ReadOnlyTheNewLayout
+        | Mutant::AcceptAStaleEpoch
+        | Mutant::CountWhatCameTooLate
+        | Mutant::SyncedBeforeItIsDurable
+        | Mutant::ForgetBeforeTheReceiverIsDurable
+        | Mutant::NoWriteBack
+        | Mutant::CountAHint
+        | Mutant::RepairOverwrites => Promise::Durable,
+        Mutant::ObeyADeposedLeader
+        | Mutant::DecideOnAnOldRevision
+        | Mutant::RenewARevokedTry
+        | Mutant::LeaseWithoutAMajority => panic!("{mutant:?} concerns tasks"),
+    };
+    for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
+        let campaign = Campaign::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
+        let Some((seed, report)) = &campaign.violation else {
+            panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
+        };
+        println!("{mutant:?} is caught by seed {seed}: {}", report.in_words());
+    }
+}
+
+#[test]
+fn the_same_seed_is_the_same_run() {
+    for seed in 0..5 {
+        let plan = |traced| Plan { seed, faults: None, traced, mutant: None, looks_for: None };
+        let (one, two, silent) = (run(&plan(true)), run(&plan(true)), run(&plan(false)));
+        assert_eq!((one.fingerprint, &one.trace), (two.fingerprint, &two.trace));
+        assert_eq!((one.fingerprint, one.events), (silent.fingerprint, silent.events), "looking changes nothing");
+        assert!(!one.trace.is_empty());
+    }
+}
+
+#[test]
+fn a_run_whose_fault_never_hits_is_known_for_it() {
+    // With one fault after another, each hits in some seed; and a run without any is rejected by none.
+    let calm = run(&Plan { seed: 1, faults: Some(vec![]), traced: false, mutant: None, looks_for: None });
+    assert_eq!((calm.violation, calm.missed), (None, vec![]));
+    for fault in Fault::ALL {
+        let hit = (0..20).any(|seed| {
+            let report = run(&Plan { seed, faults: Some(vec![fault]), traced: false, mutant: None, looks_for: None });
+            assert_eq!(report.violation, None, "{fault:?}, seed {seed}");
+            report.missed.is_empty()
+        });
+        assert!(hit, "{fault:?}");
+    }
+}
+
+#[test]
+fn each_tick_of_a_task_has_one_row_and_each_fence_one_holder() {
+    let mut all = tasks::Counts::new();
+    for seed in 0..2000 {
+        for (what, count) in tasks::run(seed, None).unwrap() {
+            *all.entry(what).or_default() += count;
+        }
+    }
+    println!("{all:?}");
+    // Six faults, five outcomes, elections, tries taken away, and rows.
+    assert!(all["rows of ticks"] >= 100_000 && all.values().filter(|count| **count >= 1000).count() == 14, "{all:?}");
+}
+
+#[test]
+fn every_mutant_of_tasks_is_caught() {
+    for mutant in [
+        Mutant::DecideOnAnOldRevision,
+        Mutant::RenewARevokedTry,
+        Mutant::LeaseWithoutAMajority,
+        Mutant::ObeyADeposedLeader,
+    ] {
+        let broken = (0..2000).find_map(|seed| tasks::run(seed, Some(mutant)).err());
+        println!("{mutant:?}: {}", broken.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
+    }
+}
