@@ -328,7 +328,7 @@ async fn serve(
         () = signals.stop.wait() => Exit::Ok,
         () = node.switches_release() => Exit::Switched,
     };
-    node.finish_calls().await;
+    node.tasks().finish_calls().await;
     if exit == Exit::Switched {
         handover::leave(&spare);
     }

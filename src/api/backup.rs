@@ -33,12 +33,12 @@ fn download(name: &str, pieces: Pieces) -> Response {
 /// `GET /v1/backup`.
 pub async fn make(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Response, Problem> {
     let name = backup::name_of(&node.who().name, time::wall_ms());
-    Ok(download(&name, node.backup(&caller).await?))
+    Ok(download(&name, node.backups().make(&caller).await?))
 }
 
 /// `GET /v1/backups`.
 pub async fn list(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "backups": node.backups().await? })))
+    Ok(Json(json!({ "backups": node.backups().list().await? })))
 }
 
 /// `GET /v1/backups/{name}`.
@@ -48,7 +48,7 @@ pub async fn fetch(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    Ok(download(&name, node.read_backup(&caller, &name).await?))
+    Ok(download(&name, node.backups().read(&caller, &name).await?))
 }
 
 /// `POST /v1/restore`.
@@ -61,7 +61,7 @@ pub async fn restore(
     let query = Query::parse(&parts.uri, &["bucket", "as"])?;
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     let options = RestoreOptions { bucket: text("bucket")?, called: text("as")? };
-    let restore = node.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
+    let restore = node.backups().begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }

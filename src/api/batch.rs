@@ -213,7 +213,7 @@ fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> Result<Answer, Problem> {
     let key = allowed(caller, Need::ReadValues, op)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
-    let found = node.get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let found = node.keys().get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
     take(room, bytes)?;
@@ -251,7 +251,7 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Probl
     let action = action(op)?;
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
-    let receipt = node.put(&op.bucket, key, action, options).await?;
+    let receipt = node.keys().put(&op.bucket, key, action, options).await?;
     Ok(json!({ "status": 200, "receipt": receipt }))
 }
 

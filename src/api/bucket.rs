@@ -61,7 +61,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 /// `GET /v1/buckets/{name}`.
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    let bucket = node.bucket_view(&name).await?;
+    let bucket = node.control().bucket_view(&name).await?;
     std::future::ready(Ok(Json(view(&name, &bucket)))).await
 }
 
@@ -75,7 +75,7 @@ pub async fn make(
     let name = path::segment(parts.uri.path(), 2)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
     let made = node.put_bucket(&caller, &name, options).await?;
-    let bucket = node.bucket_view(&name).await?;
+    let bucket = node.control().bucket_view(&name).await?;
     Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&name, &bucket))))
 }
 

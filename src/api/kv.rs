@@ -44,13 +44,13 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some(_) => return Err(Problem::bad_request("bad_parameter", "consistency is local, quorum or all")),
     };
     let options = ReadOptions { r: query.number("r")?, consistency };
-    let found = node.get(&bucket, &key, options).await?;
+    let found = node.keys().get(&bucket, &key, options).await?;
     let Some(value) = found else { return Err(absent()) };
     let mut response = match query.number::<usize>("sibling")? {
         Some(number) => one_of(&value, number)?,
         None => all(&value, request.headers())?,
     };
-    if consistency == Consistency::Local && node.place_of(&bucket, &key)?.owners.len() == 1 {
+    if consistency == Consistency::Local && node.keys().place_of(&bucket, &key)?.owners.len() == 1 {
         // The only owner's answer is never stale. How old one of several may be, nobody measures yet: nothing is claimed.
         response.headers_mut().insert(AGE_MS, HeaderValue::from_static("0"));
     }
@@ -179,7 +179,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
     }
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
-    match node.put(&bucket, key.clone(), action, options).await {
+    match node.keys().put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => Ok(Json(receipt)),
         Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) if parts.extensions.get().is_some_and(may_read) => {
             Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
@@ -195,7 +195,7 @@ fn may_read(caller: &Caller) -> bool {
 
 /// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
-    let members = match node.get(bucket, key, ReadOptions::default()).await {
+    let members = match node.keys().get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => siblings(&value),
         Ok(None) | Err(_) => return problem,
     };
@@ -207,7 +207,7 @@ async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -
 pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
     let options = options(request.uri(), request.headers(), request.extensions().get())?;
-    Ok(Json(node.put(&bucket, key, Action::Delete, options).await?))
+    Ok(Json(node.keys().put(&bucket, key, Action::Delete, options).await?))
 }
 
 fn options(uri: &Uri, headers: &HeaderMap, caller: Option<&Caller>) -> Result<WriteOptions, Problem> {
@@ -278,7 +278,7 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Response, Proble
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
     }
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let page = node.list(&bucket, Range { prefix, after, way: Way::Forward }, limit).await?;
+    let page = node.keys().list(&bucket, Range { prefix, after, way: Way::Forward }, limit).await?;
     let keys: Vec<_> = page.keys.iter().map(listed).collect();
     let document = match page.next {
         None => json!({ "keys": keys, "next": null }),

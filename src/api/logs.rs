@@ -73,7 +73,7 @@ pub async fn show(
 fn follow(node: Node, caller: Caller, headers: &HeaderMap, asked: LogQuery) -> Result<Response, Problem> {
     Filter::new(asked.search.clone(), asked.after, asked.before).map_err(refused)?;
     let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
-    let place = node.enter_events(&caller)?;
+    let place = node.permits().enter_events(&caller)?;
     let follower = Follower::new(LogQuery { after: last.or(asked.after), before: None, ..asked });
     let stream = Stream { node, caller, follower, begun: false, silent: Value::Null, _place: place };
     let pieces = stream::unfold(stream, |mut stream| async {

@@ -21,10 +21,10 @@ pub async fn healthz() -> &'static str {
 pub async fn readyz(State(node): State<Node>) -> Response {
     let answer = if node.is_draining() {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", "this node is stopping; use another").into_response()
-    } else if let Some(Drain { reason, .. }) = node.diverted() {
+    } else if let Some(Drain { reason, .. }) = node.cluster().diverted() {
         let detail = format!("this node is drained ({reason}); it answers, but use another");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", detail).into_response()
-    } else if !node.is_serving() || !node.has_met() {
+    } else if !node.cluster().is_serving() || !node.has_met() {
         let detail = match node.loss() {
             Some(LossView { why: Some(why), merged, partitions }) => format!(
                 "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"

@@ -61,7 +61,7 @@ fn lease(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<Value
 
 /// `GET /v1/tasks`.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    std::future::ready(Json(json!({ "tasks": node.task_views(caller.may(Need::Operate)) }))).await
+    std::future::ready(Json(json!({ "tasks": node.tasks().views(caller.may(Need::Operate)) }))).await
 }
 
 /// `GET /v1/tasks/{name}`.
@@ -70,7 +70,7 @@ pub async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
-    Ok(Json(node.task_view(&name(&uri)?, caller.may(Need::Operate)).await?))
+    Ok(Json(node.tasks().view(&name(&uri)?, caller.may(Need::Operate)).await?))
 }
 
 /// `PUT /v1/tasks/{name}`.
@@ -82,8 +82,8 @@ pub async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let name = name(&uri)?;
-    let is_new = node.put_task(&caller, &name, &body::document(&node, &headers, body).await?).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.task_view(&name, true).await?)))
+    let is_new = node.tasks().put(&caller, &name, &body::document(&node, &headers, body).await?).await?;
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.tasks().view(&name, true).await?)))
 }
 
 /// `DELETE /v1/tasks/{name}`.
@@ -92,7 +92,7 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.act_on_task(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    node.tasks().act(&caller, &name(&uri)?, TaskAction::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -103,8 +103,8 @@ pub async fn act(
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name(&uri)?;
-    node.act_on_task(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
-    Ok(Json(node.task_view(&name, true).await?))
+    node.tasks().act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    Ok(Json(node.tasks().view(&name, true).await?))
 }
 
 /// `GET /v1/tasks/{name}/runs`.
@@ -114,7 +114,7 @@ pub async fn runs(State(node): State<Node>, uri: Uri) -> Result<Json<RunsView>, 
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
     }
-    Ok(Json(node.task_runs(&name(&uri)?, query.text("before")?, limit).await?))
+    Ok(Json(node.tasks().runs(&name(&uri)?, query.text("before")?, limit).await?))
 }
 
 /// `POST /v1/tasks/{name}/take`.
@@ -127,14 +127,14 @@ pub async fn take(
     let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
     match query.text("create")? {
-        Some("always") => node.ensure_always_task(&caller, &name).await?,
+        Some("always") => node.tasks().ensure_always(&caller, &name).await?,
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
     let taken = tokio::select! {
         biased;
         error = node.access_lost(&caller) => return Err(error.into()),
-        taken = node.take_task(&name, life, Duration::from_millis(wait_ms)) => taken?,
+        taken = node.tasks().take(&name, life, Duration::from_millis(wait_ms)) => taken?,
     };
     Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease(taken).into_response()))
 }
@@ -142,7 +142,7 @@ pub async fn take(
 /// `POST /v1/tasks/{name}/beat`.
 pub async fn beat(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<Json<Value>, Problem> {
     let Beat { fence } = body::document(&node, &headers, body).await?;
-    Ok(lease(node.beat_task(&name(&uri)?, fence).await?))
+    Ok(lease(node.tasks().beat(&name(&uri)?, fence).await?))
 }
 
 /// `POST /v1/tasks/{name}/done`.
@@ -150,13 +150,13 @@ pub async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: 
     let Report { fence, outcome, note } = body::document(&node, &headers, body).await?;
     let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].into_iter().find(|known| known.name() == outcome);
     let outcome = outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
-    node.end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
+    node.tasks().end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/programs`.
 pub async fn programs(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "programs": node.programs().await? })))
+    Ok(Json(json!({ "programs": node.tasks().programs().await? })))
 }
 
 /// `PUT /v1/programs/{name}`.
@@ -184,6 +184,6 @@ pub async fn beat_program(
         return Err(TaskError::invalid("url", format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes")).into());
     }
     let text = life.to_string();
-    let (good_for_ms, fences) = node.beat_program(life, url, is_new).await?;
+    let (good_for_ms, fences) = node.tasks().beat_program(life, url, is_new).await?;
     Ok(Json(json!({ "life": text, "good_for_ms": good_for_ms, "fences": fences })))
 }

@@ -135,7 +135,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         Some(Format::Ndjson) | None => Form::Ndjson,
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let pieces = node.export(&name, prefix, form).await?;
+    let pieces = node.keys().export(&name, prefix, form).await?;
     let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| {
         let piece = pieces.recv().await?;
         drill::meet_body();

@@ -120,7 +120,7 @@ impl Live {
         let changed = self.in_force.differing(&next);
         let needs_restart = next.differing(&read);
         (self.set_log)(next.log());
-        self.node.reserve_disk(next.disk_reserve());
+        self.node.disk().set_reserve(next.disk_reserve());
         (self.in_force, self.read) = (next, read);
         self.note();
         Ok(Reloaded { changed, needs_restart, certificate_changed, warnings: self.warnings() })

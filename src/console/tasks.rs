@@ -55,15 +55,15 @@ struct One {
 
 impl List {
     async fn of(node: &Node, may_operate: bool) -> Self {
-        Self { programs: node.programs().await.ok(), tasks: node.task_views(may_operate), may_operate }
+        Self { programs: node.tasks().programs().await.ok(), tasks: node.tasks().views(may_operate), may_operate }
     }
 }
 
 impl One {
     async fn of(node: &Node, name: &str, before: Option<&str>, may_operate: bool) -> Result<Self, NodeError> {
         Ok(Self {
-            task: node.task_view(name, may_operate).await?,
-            ledger: node.task_runs(name, before, ROWS).await?,
+            task: node.tasks().view(name, may_operate).await?,
+            ledger: node.tasks().runs(name, before, ROWS).await?,
             may_operate,
         })
     }
@@ -98,7 +98,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 /// `POST /tasks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, action) = (path::segment(uri.path(), 1)?, path::segment(uri.path(), 2)?);
-    node.act_on_task(&visit.caller, &name, TaskAction::named(&action)?).await?;
+    node.tasks().act(&visit.caller, &name, TaskAction::named(&action)?).await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }
 

@@ -56,13 +56,13 @@ impl Held {
 pub async fn take_slot(node: &Node, request: &mut Request) -> Result<Held, NodeError> {
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
-        if let Ok(permit) = node.enter() {
+        if let Ok(permit) = node.permits().enter() {
             return Ok(Held::Now(permit));
         }
-        return Box::pin(node.clone().wait_to_enter()).await.map(Held::Now);
+        return Box::pin(node.permits().clone().wait_to_enter()).await.map(Held::Now);
     }
     // Asked again when the body has come; now, because nobody should send one for nothing.
-    if node.is_full() {
+    if node.permits().is_full() {
         return Err(NodeError::Busy);
     }
     let (shelf, body) = (PermitSlot::default(), std::mem::take(request.body_mut()));
@@ -95,11 +95,11 @@ struct Arriving {
 impl Arriving {
     fn poll_permit(&mut self, context: &mut Context<'_>) -> Poll<Result<Permit, NodeError>> {
         if self.in_line.is_none()
-            && let Ok(permit) = self.node.enter()
+            && let Ok(permit) = self.node.permits().enter()
         {
             return Poll::Ready(Ok(permit));
         }
-        self.in_line.get_or_insert_with(|| Box::pin(self.node.clone().wait_to_enter())).as_mut().poll(context)
+        self.in_line.get_or_insert_with(|| Box::pin(self.node.permits().clone().wait_to_enter())).as_mut().poll(context)
     }
 }
 
@@ -113,7 +113,7 @@ impl HttpBody for Arriving {
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         if self.waited
             && let Some(credential) = &self.credential
-            && let Err(error) = self.node.check_credential(credential)
+            && let Err(error) = self.node.control().check_credential(credential)
         {
             return Poll::Ready(Some(Err(error.into())));
         }

@@ -50,7 +50,7 @@ pub async fn whole(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> 
         if all.len() + piece.len() > max {
             return Err(too_large(max));
         }
-        let more = node.reserve_body(all.len(), piece.len())?;
+        let more = node.permits().reserve_body(all.len(), piece.len())?;
         match room.iter_mut().find(|room| Arc::ptr_eq(room.semaphore(), more.semaphore())) {
             Some(room) => room.merge(more),
             None => room.push(more),

@@ -156,7 +156,7 @@ impl Gate {
             Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
         harden(&mut response, cache_of(route));
-        if gate.node.sends_away() {
+        if gate.node.cluster().sends_away() {
             send_away(&gate.node, from, admitted && is_for_devices(route.need), &mut response);
         }
         if route.need != Need::Nothing {

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::Node;
 use crate::cluster::invites::Invites;
+use crate::control::revoked;
 use crate::error::NodeError;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, rng, time};
@@ -136,10 +137,6 @@ impl Caller {
     }
 }
 
-fn revoked() -> NodeError {
-    NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
-}
-
 /// Why a bearer token or a session does not open anything. Told apart in the log only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadToken {
@@ -184,28 +181,11 @@ impl Node {
         }
     }
 
-    /// Checks that the caller of an open request has not lost access since the request began.
-    ///
-    /// # Errors
-    /// [`NodeError::Forbidden`] or [`NodeError::NotAMember`].
-    pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
-        caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
-    }
-
-    /// The same for a credential alone.
-    ///
-    /// # Errors
-    /// As [`Node::recheck`].
-    pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
-        self.check_membership()?;
-        if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
-    }
-
     /// Returns when a change of the control state leaves the caller without access.
     pub async fn access_lost(&self, caller: &Caller) -> NodeError {
-        let mut moved = self.moved();
+        let mut moved = self.control().moved();
         loop {
-            if let Err(error) = self.recheck(caller) {
+            if let Err(error) = self.control().recheck(caller) {
                 return error;
             }
             if moved.changed().await.is_err() {
@@ -214,35 +194,10 @@ impl Node {
         }
     }
 
-    /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
-    pub(super) fn check_membership(&self) -> Result<(), NodeError> {
-        if self.0.cast_out.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
-    }
-
     /// The cluster's invites.
     #[must_use]
     pub fn invites(&self) -> Invites<'_> {
-        Invites::new(&self.0.consensus)
-    }
-
-    /// Commits a command in a caller's name, with an entry in the audit where it changes something.
-    ///
-    /// # Errors
-    /// [`NodeError`].
-    pub(super) async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let what = command.in_words();
-        self.order_in_words(caller, what, command).await
-    }
-
-    /// The same in words of the caller's own choice.
-    pub(super) async fn order_in_words(
-        &self,
-        caller: &Caller,
-        what: String,
-        command: Command,
-    ) -> Result<Applied, NodeError> {
-        let order = Command::Ordered { by: caller.by(), what, command: Box::new(command) };
-        Ok(self.0.consensus.propose(order).await?)
+        Invites::new(&self.0.control.group)
     }
 
     /// Makes a token and returns its number and secret, which is kept nowhere.
@@ -270,7 +225,7 @@ impl Node {
             made_ms,
             expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
         };
-        let applied = self.order(caller, Command::AddToken(token)).await?;
+        let applied = self.control().order(caller, Command::AddToken(token)).await?;
         let id = if let Applied::TokenAdded(id) = applied { id } else { 0 };
         Ok((id, Redacted::new(secret)))
     }
@@ -286,7 +241,7 @@ impl Node {
         let found = by_number.or_else(by_name);
         let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
         let what = format!("removes token {id}, `{}`", token.name);
-        self.order_in_words(caller, what, Command::RemoveToken { id: *id }).await?;
+        self.control().order_in_words(caller, what, Command::RemoveToken { id: *id }).await?;
         self.invites().remove_revoked(caller).await;
         Ok(())
     }

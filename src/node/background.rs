@@ -1,30 +1,34 @@
 //! The background tasks that run as long as the node does. Each is restarted after a panic.
 
+use crate::control::Control;
+use crate::kv::backup::Backups;
+use crate::tasks::TaskService;
 use crate::{Node, worker};
 
 /// Starts them all.
 pub fn keep_all(node: &Node) {
     kept("ring", node, Node::keep_ring);
-    kept("views", node, Node::follow_views);
+    kept("views", node.control(), Control::follow_views);
     kept("surveys", node, Node::keep_surveyed);
     kept("repair", node, Node::keep_repaired);
     kept("events", node, Node::keep_events);
     kept("standing", node, Node::keep_durability);
     kept("tombstones", node, Node::keep_purged);
     kept("clock", node, Node::keep_clock);
-    kept("backups", node, Node::keep_backups);
+    kept("backups", node.backups(), Backups::run);
     kept("black box", node, Node::keep_blackbox);
     kept("operators", node, Node::keep_operators);
     kept("updates", node, Node::keep_updates);
-    kept("tasks", node, Node::keep_tasks);
+    kept("tasks", node.tasks(), TaskService::run);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }
 
-fn kept<F>(name: &'static str, node: &Node, run: impl Fn(Node) -> F + Send + 'static)
+fn kept<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)
 where
+    S: Clone + Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let node = node.clone();
-    worker::keep(name, move || run(node.clone()));
+    let subsystem = subsystem.clone();
+    worker::keep(name, move || run(subsystem.clone()));
 }

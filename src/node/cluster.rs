@@ -7,6 +7,7 @@ pub(crate) mod control_contact;
 pub(crate) mod damaged_files;
 pub mod durability;
 pub mod find;
+pub mod handle;
 pub mod handoff;
 pub mod hints;
 pub mod invites;

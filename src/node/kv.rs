@@ -1,5 +1,30 @@
-//! The key-value service stores values in buckets. `requests` takes reads and writes, the `coordinator` asks the owners
-//! of a key, and `replica` answers as an owner. Lists, imports, exports and backups build on them.
+//! The key-value service stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes, `mint` makes
+//! each new version, and the `coordinator` asks the owners of a key. `replica` answers as an owner. Lists, imports, exports
+//! and backups build on them.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::cluster::handle::Cluster;
+use crate::cluster::view::View;
+use crate::control::Control;
+use crate::disk::DataDisk;
+use crate::error::NodeError;
+use crate::kv::admission::Permits;
+use crate::kv::coordinator::answered::Answered;
+use crate::kv::coordinator::batcher::Batcher;
+use crate::kv::requests::OpIds;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::id::BucketId;
+use ringfort_base::id::NodeId;
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_proto::kv::quorum::fanout::Sampler;
+use ringfort_proto::message::Request;
+use ringfort_store::partition::open::DiskStore;
 
 pub mod admission;
 pub mod backup;
@@ -10,5 +35,73 @@ pub mod edits;
 pub mod export;
 pub mod import;
 pub mod list;
+pub(crate) mod mint;
 pub(crate) mod replica;
 pub mod requests;
+
+/// Reads, writes and lists keys anywhere in the cluster. Its clones are the same service.
+#[derive(Clone)]
+pub struct Keys(Arc<Inner>);
+
+struct Inner {
+    store: Arc<DiskStore>,
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    context_secret: Redacted<HmacKey>,
+    ops: OpIds,
+    answered: Answered,
+    batcher: Batcher<coordinator::write::Run>,
+    read_sampler: Mutex<Sampler>,
+}
+
+impl Keys {
+    pub(crate) fn new(
+        store: Arc<DiskStore>,
+        control: Arc<Control>,
+        cluster: Arc<Cluster>,
+        disk: Arc<DataDisk>,
+        permits: Arc<Permits>,
+        context_secret: Redacted<HmacKey>,
+    ) -> std::io::Result<Self> {
+        let (ops, answered, batcher) = (OpIds::new()?, Answered::default(), Batcher::default());
+        let read_sampler = Mutex::default();
+        Ok(Self(Arc::new(Inner {
+            store,
+            control,
+            cluster,
+            disk,
+            permits,
+            context_secret,
+            ops,
+            answered,
+            batcher,
+            read_sampler,
+        })))
+    }
+
+    fn me(&self) -> NodeId {
+        self.0.cluster.who.node
+    }
+
+    fn view(&self) -> Arc<View> {
+        self.0.control.view()
+    }
+
+    /// Frees the space of a removed bucket on this node.
+    pub(crate) fn purge(&self, bucket: BucketId) {
+        self.0.store.progress().purge(bucket);
+    }
+
+    /// A question about a partition, as this view sees it.
+    pub(crate) fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
+        self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
+    }
+
+    pub(crate) fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
+        let store = &self.0.store;
+        let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
+        caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })
+    }
+}

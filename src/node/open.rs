@@ -4,41 +4,41 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::access::certificate::Authority;
+use crate::access::departure;
 use crate::access::refusals::Refusals;
 use crate::access::session::SignIns;
 use crate::cluster::announce::{Declaration, Reached};
 use crate::cluster::clock::WallClock;
 use crate::cluster::durability::{DurabilityState, Opened};
+use crate::cluster::handle::Cluster;
 use crate::cluster::join::{Applicant, JoinError};
 use crate::cluster::peers::{Lanes, Post, Way};
 use crate::cluster::{damaged_files, join};
+use crate::control::Control;
 use crate::diagnostics::crashes::last_words::Ends;
 use crate::diagnostics::drill;
-use crate::diagnostics::health::Health;
 use crate::diagnostics::inside::InsideCache;
 use crate::diagnostics::mail::{Mail, MailOptions};
 use crate::diagnostics::snmp::Master;
 use crate::diagnostics::support::Support;
 use crate::diagnostics::telemetry::{OPERATIONS, Telemetry};
 use crate::diagnostics::top_clients::Counted;
+use crate::disk::DataDisk;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::admission::Permits;
-use crate::kv::backup::keeper::Backups;
-use crate::kv::catch_ups::CatchUps;
-use crate::kv::coordinator::answered::Answered;
-use crate::kv::coordinator::batcher::Batcher;
-use crate::kv::requests::OpIds;
-use crate::tasks::Dispatchers;
+use crate::kv::backup::Backups;
+use crate::stopping::Stopping;
+use crate::tasks::TaskService;
 use crate::update::{UpdateOptions, Updates};
-use crate::{Cluster, Inner, Node, Who};
+use crate::{Inner, Node, Upkeep, Who};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
@@ -288,73 +288,96 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let clock = WallClock::open(&dir.sub("journal"), before_ms).map_err(io("reading what is known of the clock"))?;
     let context_secret = first::begin(&group, &identity).await?.context_secret();
     confirm(&identity_dir, &identity)?;
-    let (index, state) = group.view();
-    let first_job = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let opened = Opened { data: report.last, ..opened };
-    let stand = DurabilityState::begin(memory, opened, &identity, &state).map_err(io("noting how this node stands"))?;
-    let cluster = Cluster::new(marks, stand, index, state, first_job);
-    let node = assemble(options, identity, authority, (store, cluster, clock, group), context_secret)?;
+    let durability = DurabilityState::begin(memory, opened, &identity, &group.state());
+    let durability = durability.map_err(io("noting how this node stands"))?;
+    let stored = Stored { store, group, marks, durability, clock, context_secret };
+    let node = assemble(options, identity, authority, stored)?;
     node.check_disk().map_err(io("looking at free space"))?;
-    node.joins_by(lanes);
+    node.cluster().joins_by(lanes);
     way.post.node_is(node.clone());
     Ok(OpenNode { node, dir, way, said })
 }
 
-/// The node of its parts.
+/// What was opened in the data directory.
+struct Stored {
+    store: DiskStore,
+    group: Group,
+    marks: MarksFile,
+    durability: DurabilityState,
+    clock: WallClock,
+    context_secret: Redacted<HmacKey>,
+}
+
+/// Builds the subsystems, each from those before it.
 fn assemble(
     options: NodeOptions,
     identity: Identity,
     authority: Authority,
-    (store, cluster, clock, consensus): (DiskStore, Cluster, WallClock, Group),
-    context_secret: Redacted<HmacKey>,
+    stored: Stored,
 ) -> Result<Node, NodeOpenError> {
-    let ops = OpIds::new().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
+    let Stored { store, group, marks, durability, clock, context_secret } = stored;
+    let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
+    let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
+    let (store, stopping, settings) = (Arc::new(store), Stopping::default(), watch::Sender::default());
+    let permits = Arc::new(Permits::new());
+    let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
+    let control = Arc::new(Control::new(group, departure::remembered(&options.data)));
+    let cluster =
+        Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability).map_err(no_entropy)?);
+    let keys =
+        Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
+    let keys = keys.map_err(no_entropy)?;
+    let (data, changes) = (options.data.clone(), settings.subscribe());
+    let tasks =
+        Arc::new(TaskService::open(data, control.clone(), cluster.clone(), keys.clone(), changes, stopping.clone()));
+    let backups = Arc::new(Backups::new(
+        options.backups,
+        control.clone(),
+        cluster.clone(),
+        keys.clone(),
+        tasks.clone(),
+        disk.clone(),
+        permits.clone(),
+        stopping.clone(),
+    ));
     Ok(Node(Arc::new(Inner {
-        who: Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() },
         identity,
         authority,
         store,
+        control,
         cluster,
+        disk,
+        permits,
+        keys,
+        tasks,
+        backups,
+        stopping,
         clock,
-        tasks: Dispatchers::open(consensus.clone(), options.data.clone()),
-        consensus,
-        context_secret,
-        ops,
-        places: Permits::new(),
-        catch_ups: CatchUps::default(),
+        settings,
+        upkeep: Upkeep::default(),
         telemetry: Telemetry::default(),
         series: Mutex::default(),
         beat: watch::Sender::new(0),
-        health: RwLock::new(Health::default()),
         addresses: OnceLock::new(),
-        draining: watch::Sender::new(false),
         closed: watch::Sender::new(false),
-        cast_out: crate::access::departure::remembered(&options.data),
-        doorman: SignIns::new().map_err(NodeOpenError::SignIns)?,
+        sign_ins: SignIns::new().map_err(NodeOpenError::SignIns)?,
         insides: InsideCache::default(),
         activity: Default::default(),
         refusals: Refusals::default(),
-        askers: Counted::default(),
-        started: time::mono(),
+        top_clients: Counted::default(),
         roots: Roots::note(&options.data),
         files: Mutex::default(),
         data_dir: options.data,
-        answered: Answered::default(),
-        batcher: Batcher::default(),
-        read_sampler: Mutex::default(),
-        backups: Backups::new(options.backups),
         updates: Updates::new(options.updates),
         bundles: Default::default(),
         support: options.support,
         mail: Mail::new(options.mail),
         snmp: options.snmp,
-        disk_reserve: AtomicU64::new(options.disk_reserve),
-        settings: RwLock::default(),
         reloads: OnceLock::new(),
         ends: Ends::default(),
-        logs: OnceLock::new(),
-        boxes: crate::diagnostics::blackbox::BlackBoxes::default(),
-        lasts: crate::diagnostics::blackbox::last_minutes::LastMinutesCache::default(),
+        boxes: Default::default(),
+        last_minutes: Default::default(),
     })))
 }
 

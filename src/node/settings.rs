@@ -2,7 +2,6 @@
 //! a key holds at most the path of a secret.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
@@ -65,7 +64,7 @@ impl Node {
     /// What runs by the configuration.
     #[must_use]
     pub fn settings(&self) -> Arc<Settings> {
-        Arc::clone(&self.0.settings.read())
+        Arc::clone(&self.0.settings.borrow())
     }
 
     /// Whether this is the node's own name or one of the configured ones.
@@ -77,7 +76,7 @@ impl Node {
 
     /// Notes what runs by the configuration now.
     pub fn note_settings(&self, settings: Settings) {
-        *self.0.settings.write() = Arc::new(settings);
+        self.0.settings.send_replace(Arc::new(settings));
     }
 
     /// Notes that what was configured was not taken, or not put in force.
@@ -115,18 +114,9 @@ impl Node {
         changed.extend(done.certificate_changed.then_some("the certificate shown"));
         let changed = if changed.is_empty() { "nothing".to_owned() } else { changed.join(", ") };
         self.record_reload(&caller.name, &changed);
-        self.order_in_words(caller, format!("reads the configuration anew: changes {changed}"), Command::Note).await?;
+        self.control()
+            .order_in_words(caller, format!("reads the configuration anew: changes {changed}"), Command::Note)
+            .await?;
         Ok(())
-    }
-
-    /// Free bytes below which writes are refused.
-    #[must_use]
-    pub fn disk_reserve(&self) -> u64 {
-        self.0.disk_reserve.load(Ordering::Relaxed)
-    }
-
-    /// Changes them; the next look at the disk, half a second later at most, goes by them.
-    pub fn reserve_disk(&self, bytes: u64) {
-        self.0.disk_reserve.store(bytes, Ordering::Relaxed);
     }
 }

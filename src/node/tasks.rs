@@ -3,65 +3,55 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{RwLock, Semaphore};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::Node;
 use crate::access::Caller;
+use crate::cluster::handle::Cluster;
 use crate::cluster::view::{Lane, draw};
+use crate::control::Control;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::backup::format::SavedTask;
+use crate::settings::Settings;
+use crate::stopping::Stopping;
 use crate::tasks::dispatcher::Dispatcher;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    CLOCK_REPORT_LAG_MS, CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_ASK_MS_MAX, TASK_WAITERS_MAX,
-};
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_WAITERS_MAX};
 use ringfort_base::time;
-use ringfort_control::group::Group;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::program::{Holder, Life, Program};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
-use ringfort_proto::tasks::{TaskError, schedule};
 
 mod dispatcher;
 pub mod ledger;
 mod runner;
 pub mod view;
 
-/// The state of tasks that a node holds.
-pub(super) struct Dispatchers {
-    cluster: Dispatcher,
+/// Defines, schedules and runs tasks.
+pub struct TaskService {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    /// For the ledgers.
+    keys: Keys,
+    settings: watch::Receiver<Arc<Settings>>,
+    stopping: Stopping,
+    /// Schedules the tasks that run once for the cluster.
+    shared: Dispatcher,
+    /// Schedules the tasks that run on each node.
     local: Dispatcher,
     waiters: Semaphore,
     /// Read by each call to a program while it lasts.
     calls: RwLock<()>,
-}
-
-impl Dispatchers {
-    pub(super) fn open(group: Group, data_dir: PathBuf) -> Self {
-        Self {
-            cluster: Dispatcher::new(group),
-            local: Dispatcher::open(data_dir),
-            waiters: Semaphore::new(TASK_WAITERS_MAX),
-            calls: RwLock::default(),
-        }
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.waiters.is_closed()
-    }
-
-    fn of(&self, name: &str) -> &Dispatcher {
-        if self.local.tasks().all.contains_key(name) { &self.local } else { &self.cluster }
-    }
 }
 
 /// What an operator does to a task.
@@ -92,88 +82,121 @@ fn no_scheduler() -> NodeError {
     NodeError::NoControl { reason: "no leader is ready to schedule tasks".to_owned() }
 }
 
-impl Node {
+impl TaskService {
+    pub(crate) fn open(
+        data_dir: PathBuf,
+        control: Arc<Control>,
+        cluster: Arc<Cluster>,
+        keys: Keys,
+        settings: watch::Receiver<Arc<Settings>>,
+        stopping: Stopping,
+    ) -> Self {
+        Self {
+            shared: Dispatcher::new(control.group.clone()),
+            local: Dispatcher::open(data_dir),
+            waiters: Semaphore::new(TASK_WAITERS_MAX),
+            calls: RwLock::default(),
+            control,
+            cluster,
+            keys,
+            settings,
+            stopping,
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.waiters.is_closed()
+    }
+
+    fn dispatcher_of(&self, name: &str) -> &Dispatcher {
+        if self.local.tasks().all.contains_key(name) { &self.local } else { &self.shared }
+    }
+
+    fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
+        Endpoint::new(url, &self.settings.borrow().may_call)
+    }
+
     /// Makes or replaces a task. Returns whether it is new.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn put_task(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+    pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
         let definition = Box::new(document.parse()?);
         if let Some(url) = &definition.call {
-            Endpoint::new(url, &self.settings().may_call).map_err(|reason| TaskError::invalid("call", reason))?;
+            self.endpoint(url).map_err(|reason| TaskError::invalid("call", reason))?;
         }
         let command =
-            TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: self.cluster_time_ms() };
-        Ok(self.order_task(caller, command).await? == Applied::Made)
+            TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: self.cluster.time_ms() };
+        Ok(self.order(caller, command).await? == Applied::Made)
     }
 
     /// Makes a task of a backup, with fences above those that the lost cluster gave out after the backup.
     /// A task that is there already, as that of an `alone` that started first, gets only the fences.
-    pub(super) async fn restore_task(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
-        let known = self.state().tasks.all.get(name).map(|task| task.definition.clone());
+    pub(crate) async fn restore(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
+        let known = self.control.state().tasks.all.get(name).map(|task| task.definition.clone());
         let (is_paused, fence_floor) = (saved.paused && known.is_none(), saved.fence.saturating_add(FENCE_JUMP));
         let definition = Box::new(known.map_or_else(|| saved.definition.parse(), Ok)?);
         let command =
-            TaskCommand::Put { name: name.to_owned(), definition, fence_floor, at_ms: self.cluster_time_ms() };
-        self.order_task(caller, command).await?;
-        if is_paused { self.act_on_task(caller, name, TaskAction::Pause).await } else { Ok(()) }
+            TaskCommand::Put { name: name.to_owned(), definition, fence_floor, at_ms: self.cluster.time_ms() };
+        self.order(caller, command).await?;
+        if is_paused { self.act(caller, name, TaskAction::Pause).await } else { Ok(()) }
     }
 
     /// Makes the task of `ringfort alone` where it is missing.
     ///
     /// # Errors
     /// [`NodeError`]; a task with a schedule stays as it is.
-    pub async fn ensure_always_task(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        if !self.state().tasks.named(name).is_ok_and(|task| task.definition.is_always()) {
-            self.put_task(caller, name, &Document::always()).await?;
+    pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+        if !self.control.state().tasks.named(name).is_ok_and(|task| task.definition.is_always()) {
+            self.put(caller, name, &Document::always()).await?;
         }
         Ok(())
     }
 
     /// # Errors
     /// [`NodeError`].
-    pub async fn act_on_task(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
-        let at_ms = self.cluster_time_ms();
+    pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
+        let at_ms = self.cluster.time_ms();
         let command = match action {
             TaskAction::Run => Change::RunNow { at_ms }.of(name),
             TaskAction::Pause => Change::Pause.of(name),
             TaskAction::Resume => Change::Resume { at_ms }.of(name),
             TaskAction::Remove => TaskCommand::Remove { name: name.to_owned() },
         };
-        self.order_task(caller, command).await.map(drop)
+        self.order(caller, command).await.map(drop)
     }
 
-    async fn order_task(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
-        let applied = self.order(caller, Command::Task(command)).await?;
+    async fn order(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
+        let applied = self.control.order(caller, Command::Task(command)).await?;
         self.follow_definitions().await;
         Ok(applied)
     }
 
     async fn follow_definitions(&self) {
-        let Dispatchers { cluster, local, .. } = &self.0.tasks;
-        let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster_time_ms()).await;
+        let (cluster, local) = (&self.shared, &self.local);
+        let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
     }
 
     /// Begins a try for a worker; none where there was none within `wait`.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn take_task(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
-        let place = (!wait.is_zero()).then(|| self.0.tasks.waiters.try_acquire());
+    pub async fn take(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
+        let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
         let _place = place.transpose().map_err(|_full| NodeError::Busy)?;
         self.take_try(name, &self.holder(Some(life)), wait).await
     }
 
     fn holder(&self, life: Option<Life>) -> Holder {
-        Holder { node: self.who().name.clone(), life, ticket: draw() }
+        Holder { node: self.cluster.who.name.clone(), life, ticket: draw() }
     }
 
     async fn take_try(&self, name: &str, holder: &Holder, wait: Duration) -> Result<Option<Lease>, NodeError> {
         let began = time::mono();
         let stamp = |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
         let mut is_repeated = false;
-        while !self.0.tasks.is_stopping() {
-            let dispatcher = self.0.tasks.of(name);
+        while !self.is_stopping() {
+            let dispatcher = self.dispatcher_of(name);
             let seen = stamp(&dispatcher.tasks());
             let request = TaskRequest::Take { name: name.to_owned(), holder: holder.clone(), is_repeated };
             let response = match self.ask_scheduler(dispatcher, request).await {
@@ -188,7 +211,7 @@ impl Node {
             tokio::select! {
                 () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(began.elapsed()))) => {}
                 () = dispatcher.until(|tasks| stamp(tasks) != seen) => {}
-                () = self.drained() => {}
+                () = self.stopping.begun() => {}
             }
             if began.elapsed() >= wait {
                 break;
@@ -202,9 +225,9 @@ impl Node {
     ///
     /// # Errors
     /// [`TaskError::Fenced`] where it is over, and others.
-    pub async fn beat_task(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
+    pub async fn beat(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
         let request = TaskRequest::Beat { name: name.to_owned(), fence };
-        let response = self.ask_scheduler(self.0.tasks.of(name), request).await?;
+        let response = self.ask_scheduler(self.dispatcher_of(name), request).await?;
         if let TaskResponse::Lease(lease) = response { Ok(lease) } else { Err(no_scheduler()) }
     }
 
@@ -213,8 +236,8 @@ impl Node {
     /// # Errors
     /// [`TaskError::Fenced`] where it was taken away, and others.
     pub async fn end_try(&self, name: &str, fence: u64, outcome: Outcome, note: &str) -> Result<(), NodeError> {
-        let end = End::new(outcome, note, self.cluster_time_ms());
-        self.0.tasks.of(name).commit(Change::Report { fence, end }.of(name)).await
+        let end = End::new(outcome, note, self.cluster.time_ms());
+        self.dispatcher_of(name).commit(Change::Report { fence, end }.of(name)).await
     }
 
     /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task.
@@ -227,8 +250,9 @@ impl Node {
         url: Option<String>,
         is_new: bool,
     ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
-        let Dispatchers { cluster, local, .. } = &self.0.tasks;
-        let request = TaskRequest::Program { program: Program { life, node: self.who().name.clone(), url }, is_new };
+        let (cluster, local) = (&self.shared, &self.local);
+        let request =
+            TaskRequest::Program { program: Program { life, node: self.cluster.who.name.clone(), url }, is_new };
         let (began, mut lease_ms, mut all) = (time::mono(), u64::MAX, BTreeMap::new());
         for dispatcher in (!is_new && local.tasks().is_used()).then_some(local).into_iter().chain([cluster]) {
             match self.ask_scheduler(dispatcher, request.clone()).await {
@@ -249,8 +273,11 @@ impl Node {
         let began = time::mono();
         while began.elapsed() < CONTROL_PATIENCE {
             let asked_ms = time::since_boot_ms();
-            let other =
-                self.0.consensus.leader().filter(|leader| *leader != self.who().node && dispatcher.on() == On::One);
+            let other = self
+                .control
+                .group
+                .leader()
+                .filter(|leader| *leader != self.cluster.who.node && dispatcher.on() == On::One);
             let mut response = match other {
                 Some(leader) => self.ask_leader(leader, request.clone()).await,
                 None => self.dispatch(dispatcher, request.clone()).await,
@@ -274,10 +301,11 @@ impl Node {
         let (steady_ms, left_ms, request) =
             (time::steady_ms().0, time::millis(within), Request::Task(Box::new(request)));
         let body =
-            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }.encode();
-        let mut answer = self.ask(leader, Lane::Requests, body, within);
+            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.cluster.stamp(), request }
+                .encode();
+        let mut answer = self.cluster.ask(leader, Lane::Requests, body, within);
         // A frozen leader never answers, and heartbeats must reach its successor in time.
-        while self.0.consensus.leader().is_none_or(|now| now == leader) {
+        while self.control.group.leader().is_none_or(|now| now == leader) {
             match timeout(CONTROL_TICK, &mut answer).await {
                 Ok(Ok(ResponseFrame { response: Response::Task(response), .. })) => return *response,
                 Ok(_) => break,
@@ -288,36 +316,15 @@ impl Node {
     }
 
     /// Answers another node.
-    pub(super) async fn answer_task_request(&self, request: TaskRequest) -> TaskResponse {
-        self.dispatch(&self.0.tasks.cluster, request).await
+    pub(super) async fn answer(&self, request: TaskRequest) -> TaskResponse {
+        self.dispatch(&self.shared, request).await
     }
 
     async fn dispatch(&self, dispatcher: &Dispatcher, request: TaskRequest) -> TaskResponse {
-        if self.knows_cluster_time() {
-            dispatcher.handle(request, self.cluster_time_ms()).await
+        if self.cluster.knows_time() {
+            dispatcher.handle(request, self.cluster.time_ms()).await
         } else {
             TaskResponse::NotReady
         }
-    }
-
-    /// The wall clocks of the other members. That of a dead node runs on from its last report, and still outvotes a wrong one.
-    fn other_clocks(&self) -> Vec<Option<u64>> {
-        let (state, sight, steady_ms) = (self.state(), self.sight(), time::steady_ms().0);
-        let others = state
-            .members
-            .iter()
-            .filter(|(node, member)| **node != self.who().node && member.state != MemberState::Removed);
-        others.map(|(node, _)| sight.get(node)?.wall_ms(steady_ms)).collect()
-    }
-
-    fn cluster_time_ms(&self) -> u64 {
-        let own_ms = time::wall_ms();
-        let median_ms = schedule::cluster_time(self.other_clocks().into_iter().flatten().chain([own_ms]).collect());
-        if own_ms.abs_diff(median_ms) <= CLOCK_REPORT_LAG_MS { own_ms } else { median_ms }
-    }
-
-    /// A node that has just started does not know yet whether its clock is the wrong one.
-    fn knows_cluster_time(&self) -> bool {
-        time::millis(self.0.started.elapsed()) > TASK_ASK_MS_MAX || self.other_clocks().iter().all(Option::is_some)
     }
 }

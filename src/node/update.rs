@@ -142,7 +142,7 @@ impl Node {
             Order::RollBack => UpdateCommand::RollBack { at_ms: time::wall_ms() },
             Order::Finish => UpdateCommand::Finish,
         };
-        self.order(caller, Command::Update(command)).await?;
+        self.control().order(caller, Command::Update(command)).await?;
         Ok(self.update_view())
     }
 
@@ -189,7 +189,7 @@ impl Node {
         let release =
             self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
         let command = UpdateCommand::Offer { release: release.clone(), file, at_ms: time::wall_ms(), waits };
-        let offered = self.order(caller, Command::Update(command)).await;
+        let offered = self.control().order(caller, Command::Update(command)).await;
         offered.map(|_applied| self.update_view())
     }
 

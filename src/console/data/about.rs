@@ -45,7 +45,7 @@ struct About {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.bucket_view(&bucket).await?;
+    node.control().bucket_view(&bucket).await?;
     draw(&node, &visit, StatusCode::OK, &bucket, &host::origin(&node, &parts), PageNotes::default())
 }
 
@@ -54,7 +54,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 /// # Errors
 /// Where the bucket is gone.
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
-    let view = node.bucket_here(bucket)?;
+    let view = node.control().bucket_here(bucket)?;
     let definition = &view.definition;
     let template = About {
         page: Page::new(node, visit, Section::Data, bucket),

@@ -196,7 +196,7 @@ struct NewKey {
 /// `GET /data/{bucket}/new`.
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    node.bucket_view(&bucket).await?;
+    node.control().bucket_view(&bucket).await?;
     let url = data::bucket_url(&bucket);
     let form = Form::default();
     let editor = Editor { key: Some(String::new()), infers: true, ..Editor::typed(&form, format!("{url}/new"), url) };
@@ -230,7 +230,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         Err(wrong) => return again(wrong, editor),
     };
     // What was deleted before left its context behind; the new value replaces the tombstone.
-    let before = node.get(&bucket, &key, ReadOptions::default()).await?;
+    let before = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
     let base = Base { state: String::new(), context: Base::of(before.as_ref()).context };
     let url = data::key_url(&bucket, "key", key.as_bytes());
     let editor = Editor { key: None, action: url.clone(), cancel: url, base, ..editor };
@@ -247,7 +247,7 @@ pub async fn save(State(node): State<Node>, visit: Visit, request: Request) -> A
     match editor.action() {
         Ok(change) => write(&node, &visit, &parts, subject, change, editor).await,
         Err(wrong) => {
-            let value = node.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+            let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
             let editor = Editor { wrong: Some(wrong), ..editor };
             let asked = subject.asked(&node, &visit, &parts, None, Some(editor));
             value::draw(&node, StatusCode::UNPROCESSABLE_ENTITY, asked, value.as_ref())
@@ -264,7 +264,7 @@ pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> A
     let Ok(number) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request("bad_form", "which value to keep is not a number; nothing was changed").into());
     };
-    let value = node.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+    let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let now = Base::of(value.as_ref());
     let kept = value.as_ref().and_then(|value| Some((value.object.live(value.now_ms).nth(number)?, value.now_ms)));
     let chosen = kept.and_then(|(sibling, now_ms)| {
@@ -357,7 +357,7 @@ async fn store(
     let context = Some(base.context.clone()).filter(|context| !context.is_empty());
     let options = WriteOptions { context, ttl_ms, ..WriteOptions::default() };
     let (bucket, key) = (&subject.bucket, subject.key.clone());
-    node.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
+    node.keys().put_unchanged(bucket, key, action, base.state.clone(), options).await?;
     node.note_edit(&visit.caller, bucket, &subject.key).await;
     Ok(())
 }
@@ -374,7 +374,7 @@ async fn conflict(
     subject: &Subject,
     typed: Option<Editor>,
 ) -> Result<Response, Refused> {
-    let value = node.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+    let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let base = Base::of(value.as_ref());
     let there = if base.state.is_empty() { "it has no value any more" } else { "what is there now is shown below" };
     let offer = if typed.is_some() {

@@ -67,7 +67,7 @@ const CELL_BYTES: usize = 40;
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let query = Query::parse(&uri, &["prefix", "after", "before", "done"])?;
-    let Bucket { id, mut columns, .. } = node.bucket_view(&bucket).await?;
+    let Bucket { id, mut columns, .. } = node.control().bucket_view(&bucket).await?;
     columns.truncate(COLUMNS_MAX);
     let prefix = query.bytes("prefix").unwrap_or_default();
     let asked = KeysQuery { bucket: &bucket, prefix, columns: &columns };
@@ -117,9 +117,9 @@ impl KeysQuery<'_> {
     async fn list(self, node: &Node, after: &[u8], way: Way) -> Result<(list::Page, Vec<Option<Blob>>), NodeError> {
         let range = Range { prefix: self.prefix.to_vec(), after: after.to_vec(), way };
         if self.columns.is_empty() {
-            return Ok((node.list(self.bucket, range, PAGE_ROWS_MAX).await?, Vec::new()));
+            return Ok((node.keys().list(self.bucket, range, PAGE_ROWS_MAX).await?, Vec::new()));
         }
-        node.list_values(self.bucket, range, PAGE_ROWS_MAX).await
+        node.keys().list_values(self.bucket, range, PAGE_ROWS_MAX).await
     }
 }
 

@@ -31,7 +31,7 @@ pub async fn import(
 ) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.bucket_view(&bucket).await?;
+    node.control().bucket_view(&bucket).await?;
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     let fields = upload.fields().await?;
     match begin(&node, &imports, &visit, &bucket, &fields, upload).await {

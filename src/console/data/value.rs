@@ -20,6 +20,7 @@ use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
+use ringfort_node::kv::Keys;
 use ringfort_node::kv::requests::{ReadOptions, Value};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -72,7 +73,7 @@ struct KeyPage {
 /// What a change is based on: the state that the person saw and the context that covers it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Base {
-    /// See [`Node::state_of`].
+    /// See [`Keys::state_of`].
     pub state: String,
     /// See [`Value`].
     pub context: String,
@@ -82,7 +83,7 @@ impl Base {
     /// That of a read.
     #[must_use]
     pub fn of(value: Option<&Value>) -> Self {
-        Self { state: Node::state_of(value), context: value.map(|value| value.context.clone()).unwrap_or_default() }
+        Self { state: Keys::state_of(value), context: value.map(|value| value.context.clone()).unwrap_or_default() }
     }
 
     fn context_short(&self) -> String {
@@ -137,7 +138,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     let bucket = data::bucket_of(&parts.uri)?;
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
-    let value = node.get(&bucket, &key, ReadOptions::default()).await?;
+    let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
     let editor = match (query.number::<usize>("edit")?, &value) {
         _ if !visit.caller.may(Need::Data) => None,
         (Some(number), _) => {
@@ -145,7 +146,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
             Some(if query.text("as")? == Some("text") { editor.as_text() } else { editor })
         }
         // A key without a value is here to be given one.
-        (None, value) if Node::state_of(value.as_ref()).is_empty() => Some(Editor::of(&bucket, &key, None, 0)),
+        (None, value) if Keys::state_of(value.as_ref()).is_empty() => Some(Editor::of(&bucket, &key, None, 0)),
         (None, _) => None,
     };
     let asked = KeyQuery {
@@ -176,7 +177,7 @@ fn done(what: &str) -> Option<Notice> {
 /// Where the bucket is gone.
 pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
     let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
-    let place = node.place_of(bucket, key)?;
+    let place = node.keys().place_of(bucket, key)?;
     let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
     let body = data::body_bytes(bucket, key);
     let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
@@ -281,7 +282,7 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
     let key = data::key_of(&query)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no such value any more");
-    let value = node.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
     let number = query.number::<usize>("sibling")?.unwrap_or(0);
     let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
     let (content_type, body) = sibling.live(value.now_ms).ok_or_else(absent)?;

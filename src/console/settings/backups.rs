@@ -26,7 +26,7 @@ struct Backups {
 
 async fn draw(node: &Node, visit: &Visit) -> Result<Backups, Problem> {
     let page = Page::new(node, visit, Section::Settings, "Backups");
-    Ok(Backups { page, kept: node.backups().await?, restored: None, wrong: String::new() })
+    Ok(Backups { page, kept: node.backups().list().await?, restored: None, wrong: String::new() })
 }
 
 /// `GET /settings/backups`.
@@ -41,7 +41,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     let fields = upload.fields().await?;
     let text = |name: &str| Some(fields.text(name).to_owned()).filter(|text| !text.is_empty());
     let options = RestoreOptions { bucket: text("bucket"), called: text("as") };
-    let restored = match node.begin_restore(&visit.caller, options, upload.file()).await {
+    let restored = match node.backups().begin_restore(&visit.caller, options, upload.file()).await {
         Ok(restore) => restore.finish().await,
         Err(error) => Err(error),
     };

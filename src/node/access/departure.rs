@@ -27,15 +27,15 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
 
 /// Runs until the node stops.
 pub async fn watch(node: Node) {
-    let (mut moved, mut warned) = (node.moved(), false);
+    let (mut moved, mut warned) = (node.control().moved(), false);
     let mut claimed_at = None;
     let mut is_refuted = false;
     loop {
-        if node.0.cast_out.get().is_some() {
-            is_refuted |= refutes(node.0.consensus.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
+        if node.0.control.cast_out.get().is_some() {
+            is_refuted |= refutes(node.0.control.group.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
         }
         if let Some(reason) = confirmed_reason(&node, is_refuted) {
-            match mark(&node, node.0.cast_out.get_or_init(|| reason).clone()).await {
+            match mark(&node, node.0.control.cast_out.get_or_init(|| reason).clone()).await {
                 Ok(()) => break,
                 Err(_) if warned => {}
                 Err(error) => {
@@ -67,7 +67,7 @@ fn confirmed_reason(node: &Node, is_refuted: bool) -> Option<String> {
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
-    let claim = node.0.cast_out.get().filter(|_| !is_refuted)?;
+    let claim = node.0.control.cast_out.get().filter(|_| !is_refuted)?;
     let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
     (expected || node.control_age().is_some_and(|age| age >= WITHOUT_CONTROL_MIN)).then(|| claim.clone())
 }

@@ -17,7 +17,7 @@ impl Node {
     }
 
     async fn copy_operators(&self) {
-        let mut moved = self.moved();
+        let mut moved = self.control().moved();
         let mut again = tokio::time::interval(OPERATORS_EVERY);
         again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut written = None;
@@ -32,7 +32,8 @@ impl Node {
     }
 
     async fn note_operators(&self, written: &mut Option<Operators>) {
-        let wanted = if self.check_membership().is_ok() { operators_of(&self.state()) } else { Operators::new() };
+        let wanted =
+            if self.control().check_membership().is_ok() { operators_of(&self.state()) } else { Operators::new() };
         if written.as_ref() == Some(&wanted) {
             return;
         }

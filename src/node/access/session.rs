@@ -117,10 +117,10 @@ impl Node {
             self.note_failure(claim::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         }
-        self.0.doorman.guard().succeeded(&attempt);
+        self.0.sign_ins.guard().succeeded(&attempt);
         let user = self.new_user(name, password, vec![Scope::Admin]).await?;
         let caller = signing_in(name, from);
-        self.order(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
+        self.control().order(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
         self.close_claim();
         self.begin_session(name, from, "signs in after the claim", None).await
     }
@@ -131,12 +131,12 @@ impl Node {
     /// [`SignInError`].
     pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
         let attempt = self.attempt(link::THROTTLED_AS, from)?;
-        let taken = self.take_link(code).await.inspect_err(|_| self.0.doorman.guard().not_carried_out(&attempt))?;
+        let taken = self.take_link(code).await.inspect_err(|_| self.0.sign_ins.guard().not_carried_out(&attempt))?;
         let Some(link) = taken else {
             self.note_failure(link::THROTTLED_AS, from).await;
             return Err(SignInError::WrongCode);
         };
-        self.0.doorman.guard().succeeded(&attempt);
+        self.0.sign_ins.guard().succeeded(&attempt);
         self.begin_session(&link.user, from, "signs in with a one-time link", Some(link.password_hash)).await
     }
 
@@ -165,7 +165,7 @@ impl Node {
         let password_hash = self.hash_new(&caller.name, new).await?;
         let (begun, key, session) = new_session(&caller.name)?;
         let command = Command::ChangePassword { key, session, proved_hash, password_hash };
-        match self.order(caller, command).await {
+        match self.control().order(caller, command).await {
             // An admin removed the user, or gave it another password, while this one was checked.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
             ordered => ordered?,
@@ -180,7 +180,7 @@ impl Node {
     /// [`NodeError`].
     pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
         if let Some(key) = caller.session {
-            self.order(caller, Command::RemoveSession { key }).await?;
+            self.control().order(caller, Command::RemoveSession { key }).await?;
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl Node {
         let state = self.state();
         // Streams are not filtered by a token's limits.
         caller.only.is_empty()
-            && self.check_membership().is_ok()
+            && self.control().check_membership().is_ok()
             && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
     }
 
@@ -224,15 +224,15 @@ impl Node {
         password: Redacted<String>,
         from: Option<IpAddr>,
     ) -> Result<String, SignInError> {
-        self.check_membership()?;
+        self.control().check_membership()?;
         let attempt = self.attempt(name, from)?;
         // Longer ones are nobody's; they take the time of a wrong one without being worked on.
         let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
         let (name, password) = if possible { (name, password) } else { ("", Redacted::new(String::new())) };
         let hash = self.state().users.get(name).map(|user| user.password_hash.clone());
-        match self.0.doorman.hasher.verify(password, hash.clone()).await {
+        match self.0.sign_ins.hasher.verify(password, hash.clone()).await {
             Ok(true) => {
-                self.0.doorman.guard().succeeded(&attempt);
+                self.0.sign_ins.guard().succeeded(&attempt);
                 Ok(hash.unwrap_or_default())
             }
             Ok(false) => {
@@ -240,7 +240,7 @@ impl Node {
                 Err(SignInError::Wrong)
             }
             Err(error) => {
-                self.0.doorman.guard().not_carried_out(&attempt);
+                self.0.sign_ins.guard().not_carried_out(&attempt);
                 Err(error.into())
             }
         }
@@ -260,7 +260,7 @@ impl Node {
             Some(password_hash) => Command::SignIn { key, session, password_hash },
             None => Command::AddSession { key, session },
         };
-        match self.order_in_words(&signing_in(user, from), what.to_owned(), command).await {
+        match self.control().order_in_words(&signing_in(user, from), what.to_owned(), command).await {
             // Removed, or given another password, while this one was checked.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
             ordered => ordered?,

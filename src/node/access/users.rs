@@ -37,7 +37,7 @@ impl Node {
         scopes: Vec<Scope>,
     ) -> Result<bool, NodeError> {
         let user = self.new_user(name, password, scopes).await?;
-        let applied = self.order(caller, Command::PutUser { name: name.to_owned(), user }).await?;
+        let applied = self.control().order(caller, Command::PutUser { name: name.to_owned(), user }).await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
@@ -53,7 +53,7 @@ impl Node {
             return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
         }
         let password_hash = self.hash_new(name, password).await?;
-        self.order(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
+        self.control().order(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
         self.end_revoked(caller).await;
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Node {
             let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: time::wall_ms() };
             Command::PutUser { name: name.to_owned(), user }
         };
-        let applied = self.order(caller, command).await?;
+        let applied = self.control().order(caller, command).await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
@@ -81,7 +81,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::NotFound`] and others.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        self.order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
+        self.control().order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
         self.end_revoked(caller).await;
         Ok(())
     }
@@ -132,6 +132,6 @@ impl Node {
     pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
         password::check(name, password.reveal())
             .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;
-        self.0.doorman.hasher.hash(password).await
+        self.0.sign_ins.hasher.hash(password).await
     }
 }

@@ -54,7 +54,7 @@ pub struct Declaration {
 impl Node {
     /// Tells the cluster what it does not know, again whenever it knows otherwise, until the node stops.
     pub async fn keep_announced(self, said: Declaration) {
-        let (mut moved, mut said) = (self.moved(), said);
+        let (mut moved, mut said) = (self.control().moved(), said);
         self.note_said_at(&said);
         loop {
             if said.look_again() {
@@ -90,7 +90,7 @@ impl Node {
     async fn say_it(&self, said: &mut Declaration) -> Result<(), NodeError> {
         let mut failed = Ok(());
         for change in self.untold(said) {
-            match self.0.consensus.propose(Command::Cluster(change)).await.map_err(NodeError::from) {
+            match self.0.control.group.propose(Command::Cluster(change)).await.map_err(NodeError::from) {
                 Ok(_) => {}
                 Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
                     tracing::warn!(%error, "the cluster does not take what the configuration says of this node");
@@ -109,7 +109,7 @@ impl Node {
         let me = self.who().node;
         if self.untold(said).iter().any(|change| matches!(change, Change::Announce { .. })) {
             let word = Notice::IAmHere { addresses: said.addresses.clone() };
-            self.state().members.keys().filter(|node| **node != me).for_each(|node| self.say(*node, &word));
+            self.state().members.keys().filter(|node| **node != me).for_each(|node| self.cluster().say(*node, &word));
         }
     }
 
@@ -117,17 +117,17 @@ impl Node {
     /// which this node has not heard. What the cluster knows comes by such calls, so nothing else would mend it.
     fn tell_who_does_not_call(&self, said: &Declaration) {
         let word = Notice::IAmHere { addresses: said.addresses.clone() };
-        self.0.cluster.reach.one_way().into_iter().for_each(|node| self.say(node, &word));
+        self.0.upkeep.reach.one_way().into_iter().for_each(|node| self.cluster().say(node, &word));
     }
 
     fn note_said_at(&self, said: &Declaration) {
-        let mut said_at = self.0.cluster.said_at.lock();
+        let mut said_at = self.0.upkeep.said_at.lock();
         said_at.clone_from(&said.addresses);
     }
 
     /// Where this node says that others reach it.
     pub(crate) fn said_at(&self) -> Vec<String> {
-        self.0.cluster.said_at.lock().clone()
+        self.0.upkeep.said_at.lock().clone()
     }
 
     /// Where the cluster takes this node to be, and it is no more.

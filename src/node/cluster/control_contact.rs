@@ -38,19 +38,19 @@ impl Node {
     pub fn control_age(&self) -> Option<Duration> {
         // Every request asks. Contact that there was is good for its time; after a sleep this clock is past that.
         let now_ms = time::since_boot_ms();
-        if now_ms < self.0.cluster.contact_until_ms.load(Ordering::Relaxed) {
+        if now_ms < self.0.upkeep.contact_until_ms.load(Ordering::Relaxed) {
             return None;
         }
         // That is measured by a clock that stands while the machine sleeps.
-        let age = self.0.consensus.contact().map(|age| age + pulse::stood_still_within(age));
+        let age = self.0.control.group.contact().map(|age| age + pulse::stood_still_within(age));
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
                 let until_ms = now_ms + time::millis(CONTROL_CONTACT_MAX - age);
-                self.0.cluster.contact_until_ms.store(until_ms, Ordering::Relaxed);
+                self.0.upkeep.contact_until_ms.store(until_ms, Ordering::Relaxed);
                 None
             }
             Some(age) => Some(age),
-            None => Some(self.0.started.elapsed()),
+            None => Some(self.0.cluster.started.elapsed()),
         }
     }
 
@@ -60,12 +60,12 @@ impl Node {
     /// [`NodeError::NoContact`], or [`NodeError::NotAMember`] if contact will never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
-            self.check_membership()?;
+            self.control().check_membership()?;
         }
         let deadline = time::mono() + CONTROL_CONTACT_PATIENCE;
         while !goes_without(caller, need) && self.control_age().is_some() {
             if time::mono() >= deadline {
-                return Err(NodeError::NoContact { age: self.0.consensus.contact() });
+                return Err(NodeError::NoContact { age: self.0.control.group.contact() });
             }
             tokio::time::sleep(CONTROL_TICK).await;
         }

@@ -32,7 +32,7 @@ use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::message::{Notice, Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_store::identity::Identity;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{Known, Loss, MemoryFile, Own};
@@ -130,13 +130,13 @@ fn reach(own: Own, opened: u64, group: u64) -> Reach {
 impl Node {
     /// What this node says of itself.
     pub(crate) fn durable_positions(&self) -> Option<DurablePositions> {
-        let stand = &self.0.cluster.stand;
+        let stand = &self.0.cluster.durability;
         // First how far it is: what becomes durable later is said later.
-        let (data, control) = (self.0.store.journal().durable_group(), self.0.consensus.durable_group());
+        let (data, control) = (self.0.store.journal().durable_group(), self.0.control.group.durable_group());
         let (own_data, own_control) = stand.memory.read(|known| (known.data, known.control));
         let opened = *stand.opened.lock();
         let certain_of_control =
-            stand.doubts.lock().control.is_none() && self.0.consensus.vote_guard() == VoteGuard::Kept;
+            stand.doubts.lock().control.is_none() && self.0.control.group.vote_guard() == VoteGuard::Kept;
         Some(DurablePositions {
             start: opened.start,
             data: stand.is_whole().then(|| reach(own_data, opened.data, data)),
@@ -144,22 +144,14 @@ impl Node {
         })
     }
 
-    /// Another node says how far its journals are durable.
-    pub(crate) fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
-        if let Some(refuted) = self.0.cluster.stand.memory.hear(from, said) {
-            tracing::warn!(%from, "this node speaks of less than it had before; it is told");
-            self.say(from, &Notice::YouHad(refuted));
-        }
-    }
-
     /// What this node remembers of another.
     pub(crate) fn remembered(&self, node: NodeId) -> Response {
-        Response::Remembered(self.0.cluster.stand.memory.read(|known| known.others.of(node)))
+        Response::Remembered(self.0.cluster.durability.memory.read(|known| known.others.of(node)))
     }
 
     /// Somebody remembers more than this life began with: it was not to be reached while this node asked.
     pub(crate) fn hear_loss(&self, from: NodeId, remembered: Remembered) {
-        let stand = &self.0.cluster.stand;
+        let stand = &self.0.cluster.durability;
         let opened = *stand.opened.lock();
         let (data, control) = stand.memory.read(|known| (known.data, known.control));
         let speaks = |said: Option<ClaimedReach>, own: Own, opened_at| {
@@ -174,7 +166,7 @@ impl Node {
         }
         if let Some(gap) = speaks(remembered.control, control, opened.control) {
             tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
-            self.0.consensus.set_vote_guard(VoteGuard::Asking);
+            self.0.control.group.set_vote_guard(VoteGuard::Asking);
             doubts.control = Some(missing(gap, from, reach(control, opened.control, opened.control)));
         }
         drop(doubts);
@@ -183,14 +175,14 @@ impl Node {
 
     /// Whether this node has to merge anew what it owns.
     pub(crate) fn is_refilling(&self) -> bool {
-        let stand = &self.0.cluster.stand;
+        let stand = &self.0.cluster.durability;
         !stand.is_whole() && stand.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
     }
 
     /// What is wrong with what this node holds, if anything is.
     #[must_use]
     pub fn loss(&self) -> Option<LossView> {
-        let stand = &self.0.cluster.stand;
+        let stand = &self.0.cluster.durability;
         if stand.is_whole() {
             return None;
         }
@@ -201,7 +193,7 @@ impl Node {
 
     /// Finds out how this node stands, makes good what it lost, and notes what it remembers of the others, until it stops.
     pub async fn keep_durability(self) {
-        let mut woken = self.0.cluster.stand.woken.subscribe();
+        let mut woken = self.0.cluster.durability.woken.subscribe();
         let mut noted = time::mono();
         let mut keeper = Keeper { node: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
         loop {
@@ -233,7 +225,7 @@ impl Node {
     async fn change_memory(&self, change: impl FnOnce(&mut Known) + Send + 'static) -> Result<(), NodeError> {
         let node = self.clone();
         worker::block("noting what is remembered", move || {
-            let noted = node.0.cluster.stand.memory.change(change);
+            let noted = node.0.cluster.durability.memory.change(change);
             noted.map_err(|source| NodeError::Io { doing: "noting what is remembered of the journals", source })
         })
         .await
@@ -259,7 +251,7 @@ struct Keeper {
 
 impl Keeper {
     fn stand(&self) -> &DurabilityState {
-        &self.node.0.cluster.stand
+        &self.node.0.cluster.durability
     }
 
     fn is_at_rest(&self) -> bool {
@@ -267,7 +259,7 @@ impl Keeper {
         doubts.data.is_none()
             && doubts.control.is_none()
             && self.stand().is_whole()
-            && self.node.0.consensus.vote_guard() == VoteGuard::Kept
+            && self.node.0.control.group.vote_guard() == VoteGuard::Kept
     }
 
     async fn look(&mut self) -> Result<(), NodeError> {
@@ -291,10 +283,10 @@ impl Keeper {
         let ask = async |to: NodeId| {
             let left_ms = time::millis(DOUBT_ASK);
             let steady_ms = time::steady_ms().0;
-            let stamp = node.stamp();
+            let stamp = node.cluster().stamp();
             let question =
                 RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request: Request::Remember };
-            let answer = node.ask(to, Lane::Requests, question.encode(), DOUBT_ASK).await;
+            let answer = node.cluster().ask(to, Lane::Requests, question.encode(), DOUBT_ASK).await;
             match answer {
                 Ok(ResponseFrame { response: Response::Remembered(remembered), .. }) => Some((to, remembered)),
                 Ok(_) | Err(_) => None,
@@ -315,7 +307,7 @@ impl Keeper {
         let (state, me) = (self.node.state(), self.node.who().node);
         let mut all: BTreeSet<NodeId> =
             state.members.keys().copied().filter(|id| state.member(*id).is_some()).collect();
-        all.extend(self.node.0.consensus.voters());
+        all.extend(self.node.0.control.group.voters());
         all.remove(&me);
         all
     }
@@ -354,7 +346,7 @@ impl Keeper {
     }
 
     async fn judge_control(&self) -> Result<(), NodeError> {
-        let (me, group) = (self.node.who().node, &self.node.0.consensus);
+        let (me, group) = (self.node.who().node, &self.node.0.control.group);
         let others: BTreeSet<NodeId> = group.voters().into_iter().filter(|node| *node != me).collect();
         let verdict = self.stand().doubts.lock().control.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
         match verdict {
@@ -387,7 +379,7 @@ impl Keeper {
         if !self.stand().memory.read(|known| known.pledge_broken) {
             return Ok(());
         }
-        let group = &self.node.0.consensus;
+        let group = &self.node.0.control.group;
         match group.vote_guard() {
             VoteGuard::Asking => {}
             VoteGuard::Broken => {
@@ -427,7 +419,7 @@ impl Keeper {
             self.node.change_memory(|known| known.loss = Some(Loss { begun: true, ..loss })).await?;
         }
         let node = &self.node;
-        let contact = node.0.consensus.contact().and_then(|age| time::mono().checked_sub(age));
+        let contact = node.0.control.group.contact().and_then(|age| time::mono().checked_sub(age));
         if contact.is_none_or(|at| at < self.contact_since) {
             return Ok(());
         }
@@ -448,7 +440,7 @@ impl Keeper {
 
     async fn say_lost(&self) {
         let command = Command::Cluster(Change::Lost { node: self.node.who().node });
-        if let Err(error) = self.node.0.consensus.propose(command).await {
+        if let Err(error) = self.node.0.control.group.propose(command).await {
             tracing::debug!(%error, "that this node has lost what it had could not be said yet");
         }
     }

@@ -55,7 +55,7 @@ impl Node {
         let Some(member) = state.member(there) else {
             return nobody(format!("node {there} is there, which is no member"));
         };
-        self.call_at(there, address.clone());
+        self.cluster().call_at(there, address.clone());
         FoundView { name: Some(member.name.clone()), node: Some(there), reason: None, address }
     }
 }

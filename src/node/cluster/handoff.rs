@@ -104,8 +104,8 @@ impl Node {
             .assignments()
             .filter(|(_, assignment)| !assignment.sources(me, &numbers).is_empty())
             .count();
-        let eta = self.0.cluster.pace().eta(time::mono());
-        Progress { partitions, bytes: self.0.cluster.handed_off.load(Ordering::Relaxed), eta }
+        let eta = self.0.upkeep.pace().eta(time::mono());
+        Progress { partitions, bytes: self.0.upkeep.handed_off.load(Ordering::Relaxed), eta }
     }
 
     /// Why partitions on their way wait, where they do. Who knows the time at which that ends is who is asked.
@@ -134,13 +134,13 @@ impl Node {
             Ok(Pause { reason, since_ms, until_ms: since_ms.saturating_add(time::millis(lasts)) })
         });
         let pause = pause.transpose().map_err(NodeError::Control)?;
-        self.order(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
+        self.control().order(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
         Ok(())
     }
 
     /// Looks after this node's part in the ring until the node stops.
     pub async fn keep_ring(self) {
-        let (mut moved, mut keeper) = (self.moved(), Keeper::new());
+        let (mut moved, mut keeper) = (self.control().moved(), Keeper::new());
         loop {
             keeper.look(&self).await;
             if self.0.store.is_burnt()
@@ -154,12 +154,6 @@ impl Node {
                 () = self.drained() => return,
             }
         }
-    }
-
-    /// An owner missed a key; it is told when it is back.
-    pub(crate) fn missed(&self, node: NodeId, place: &IndexKey) {
-        // Whether the disk has to know, the keeper of the ring sees.
-        let _marked_soon = self.0.cluster.hints.miss(node, place);
     }
 }
 
@@ -186,7 +180,7 @@ impl Keeper {
             return;
         }
         self.purge(node, &view);
-        if !node.is_serving() {
+        if !node.cluster().is_serving() {
             if node.is_refilling() && view.state.layout.is_lost(node.who().node) {
                 self.pull(node, &view);
             }
@@ -244,7 +238,7 @@ impl Keeper {
             let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
             self.pulls.insert(partition, pulling);
         }
-        node.0.cluster.pace().left(left, time::mono());
+        node.0.upkeep.pace().left(left, time::mono());
     }
 
     /// Tells the cluster how far this node is, until the log shows it.
@@ -266,7 +260,7 @@ impl Keeper {
         let node = node.clone();
         self.report = Some(worker::spawn("report", async move {
             let command = Command::Cluster(Change::Report { node: me, adopted, synced });
-            if let Err(error) = node.0.consensus.propose(command).await {
+            if let Err(error) = node.0.control.group.propose(command).await {
                 tracing::debug!(%error, "a report was not taken; it is said again");
                 tokio::time::sleep(REPORT_AGAIN).await;
             }
@@ -292,7 +286,7 @@ impl Keeper {
                     Ok(()) => Some(version),
                     Err(error) => {
                         tracing::warn!(%error, "what others own now could not be given up");
-                        let mut moved = node.moved();
+                        let mut moved = node.control().moved();
                         let passes = async {
                             while node.view().state.layout.version == version && moved.changed().await.is_ok() {}
                         };
@@ -310,7 +304,7 @@ impl Keeper {
         for other in node.0.cluster.hints.nodes() {
             if view.state.member(other).is_none() {
                 node.0.cluster.hints.forget(other);
-            } else if !self.telling.contains_key(&other) && !node.is_silent(other) {
+            } else if !self.telling.contains_key(&other) && !node.cluster().is_silent(other) {
                 self.telling.insert(other, worker::spawn("telling what was missed", hinted::run(node.clone(), other)));
             }
         }
@@ -338,7 +332,7 @@ impl Node {
         change: impl FnOnce(&mut ringfort_store::marks::Marks) + Send + 'static,
     ) -> Result<(), NodeError> {
         let node = self.clone();
-        let _turn = self.0.cluster.marks_turn.lock().await;
+        let _turn = self.0.upkeep.marks_turn.lock().await;
         worker::block("noting the part in the ring", move || {
             node.0.cluster.marks.change(change).map_err(|error| NodeError::Io {
                 doing: "noting this node's part in the ring",
@@ -381,7 +375,7 @@ async fn forget(node: &Node, view: &Arc<View>, renewed_for: &Mutex<Option<u64>>)
 }
 
 fn places_of(node: &Node, partition: PartitionId, bucket: BucketId) -> Result<Vec<IndexKey>, NodeError> {
-    node.wait_for_all_of_it()?;
+    node.keys().wait_for_all_of_it()?;
     let mut places = Vec::new();
     node.0.store.scan(partition, bucket, Bound::Unbounded, &mut |place, _| {
         places.push(place.clone());

@@ -226,12 +226,12 @@ async fn admit(node: &Node, from: SocketAddr, knock: JoinRequest) -> JoinRespons
 }
 
 async fn propose(node: &Node, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
-    node.check_membership()?;
+    node.control().check_membership()?;
     node.invites().check(&admission.secret_hash).await?;
     let by = By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
     let command = Command::Cluster(Change::Admit(Box::new(admission)));
     let what = command.in_words();
-    Ok(node.0.consensus.propose(Command::Ordered { by, what, command: Box::new(command) }).await?)
+    Ok(node.0.control.group.propose(Command::Ordered { by, what, command: Box::new(command) }).await?)
 }
 
 /// As many addresses as a token holds: of each node its first, then of each its second.
@@ -287,7 +287,7 @@ impl Node {
     /// Where nodes of this cluster are reached. One that has just begun says so in a moment.
     async fn seeds(&self) -> Vec<String> {
         let deadline = time::mono() + SEEDS_PATIENCE;
-        let mut moved = self.moved();
+        let mut moved = self.control().moved();
         loop {
             let seeds = spread(&self.neighbours());
             let left = deadline.saturating_duration_since(time::mono());

@@ -157,7 +157,7 @@ impl Node {
     pub fn live(&self) -> BTreeSet<NodeId> {
         let there =
             |(node, seen): (&NodeId, &PeerState)| matches!(seen.status, Status::Up | Status::Suspect).then_some(*node);
-        self.sight().iter().filter_map(there).chain([self.who().node]).collect()
+        self.cluster().sight().iter().filter_map(there).chain([self.who().node]).collect()
     }
 
     /// Those of them that are reached from here: others may see one whose link to this node is broken for long.

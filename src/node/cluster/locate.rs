@@ -75,7 +75,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
     pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
-        let view = self.view_with(bucket).await?;
+        let view = self.control().view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);
         let assignment = view.assignment(place.partition());
@@ -98,7 +98,7 @@ impl Node {
         let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
         let held = if owner == self.who().node {
             // A node that is behind its own word does not know yet what it owns.
-            if self.is_serving() { in_words(holding(self, place)) } else { Err(NOT_READY) }
+            if self.cluster().is_serving() { in_words(holding(self, place)) } else { Err(NOT_READY) }
         } else {
             self.ask_what_is_held(view, owner, place).await
         };
@@ -115,8 +115,9 @@ impl Node {
 
     async fn ask_what_is_held(&self, view: &View, owner: NodeId, place: &IndexKey) -> Result<Held, &'static str> {
         let request = Request::Where { place: WireKey::from(place) };
-        let body = self.question(view, place.partition(), time::millis(WHERE_BUDGET), request);
-        let answer = tokio::time::timeout(WHERE_BUDGET, self.ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
+        let body = self.keys().question(view, place.partition(), time::millis(WHERE_BUDGET), request);
+        let answer =
+            tokio::time::timeout(WHERE_BUDGET, self.cluster().ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
         match answer.unwrap_or(Err(NotAnswered::Silent)) {
             Ok(ResponseFrame { response: Response::Where(holding), .. }) => in_words(holding),
             Ok(ResponseFrame { response: Response::Refused(Why::Stale), .. }) => {

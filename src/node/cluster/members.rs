@@ -108,12 +108,6 @@ impl Node {
         keeper.run(gossip).await;
     }
 
-    /// What this node sees of the others.
-    #[must_use]
-    pub fn sight(&self) -> Arc<Sight> {
-        Arc::clone(&self.0.cluster.sight.borrow())
-    }
-
     /// Hears of changes of it.
     #[must_use]
     pub fn sights(&self) -> watch::Receiver<Arc<Sight>> {
@@ -126,13 +120,13 @@ impl Node {
         if node == self.who().node {
             return Some(self.figures());
         }
-        self.sight().get(&node)?.news.as_ref().map(told)
+        self.cluster().sight().get(&node)?.news.as_ref().map(told)
     }
 
     /// How a node came to be as it is seen, latest first, as far as this node saw it.
     #[must_use]
     pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
-        let past = self.0.cluster.past();
+        let past = self.0.upkeep.past();
         let turns = past.get(&node).into_iter().flatten().rev();
         turns
             .map(|turn| PastView {
@@ -147,14 +141,14 @@ impl Node {
     pub(crate) fn doubts(&self, node: NodeId) -> usize {
         let since_ms = time::wall_ms().saturating_sub(time::millis(FLAPS_WINDOW));
         let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at_ms >= since_ms;
-        self.0.cluster.past().get(&node).into_iter().flatten().filter(is_doubt).count()
+        self.0.upkeep.past().get(&node).into_iter().flatten().filter(is_doubt).count()
     }
 
     /// All nodes that are not removed, in order.
     #[must_use]
     pub fn members(&self) -> Vec<MemberView> {
-        let (state, sight) = (self.state(), self.sight());
-        let voters = self.0.consensus.voters();
+        let (state, sight) = (self.state(), self.cluster().sight());
+        let voters = self.0.control.group.voters();
         let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         there.map(|(id, member)| self.member_view(*id, member, sight.get(id), voters.contains(id))).collect()
     }
@@ -215,9 +209,9 @@ impl Node {
     }
 
     fn serving(&self) -> Serving {
-        if self.sends_away() {
+        if self.cluster().sends_away() {
             Serving::Draining
-        } else if self.is_serving() {
+        } else if self.cluster().is_serving() {
             Serving::Yes
         } else {
             Serving::Recovering
@@ -225,7 +219,7 @@ impl Node {
     }
 
     fn uptime_ms(&self) -> u64 {
-        time::millis(self.0.started.elapsed())
+        time::millis(self.0.cluster.started.elapsed())
     }
 }
 
@@ -296,7 +290,7 @@ struct Keeper {
 
 impl Keeper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
-        let (mut moved, mut changes) = (self.node.moved(), self.peers.changes());
+        let (mut moved, mut changes) = (self.node.control().moved(), self.peers.changes());
         let mut tick = tokio::time::interval(MEMBERS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         self.follow();
@@ -314,12 +308,12 @@ impl Keeper {
                 }
                 Some((from, bytes)) = gossip.recv() => {
                     let (stamp, bytes) = message::stamped(&bytes);
-                    self.node.hear_stamp(stamp);
+                    self.node.cluster().hear_stamp(stamp);
                     if let Err(ignored) = self.membership.handle_message(from, bytes, now_ms()) {
                         tracing::debug!(%from, ?ignored, "gossip was not taken");
                     }
                     if let Some(standing) = self.membership.news_of(from).and_then(|news| news.standing) {
-                        self.node.note_durable_positions(from, standing);
+                        self.node.cluster().note_durable_positions(from, standing);
                     }
                 }
                 () = tokio::time::sleep(timer) => self.membership.handle_timeout(now_ms()),
@@ -335,7 +329,7 @@ impl Keeper {
     fn send(&mut self) {
         while let Some(Effect::Send { to, bytes }) = self.membership.poll_effect() {
             // What is lost is said again.
-            let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.node.stamp(), &bytes));
+            let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.node.cluster().stamp(), &bytes));
         }
     }
 
@@ -363,7 +357,7 @@ impl Keeper {
         for gone in self.peers.known().into_iter().filter(|id| state.is_gone(*id)) {
             self.membership.forget(gone, now_ms());
             // As long as it votes it may be the one from whom this node hears that others do.
-            if !self.node.0.consensus.votes(gone) {
+            if !self.node.0.control.group.votes(gone) {
                 self.peers.forget(gone);
             }
         }
@@ -371,7 +365,7 @@ impl Keeper {
 
     fn look_at_links(&mut self) {
         for link in self.peers.links() {
-            let now = self.node.0.cluster.reach.note(&link);
+            let now = self.node.0.upkeep.reach.note(&link);
             if self.links.insert(link.node, now) != Some(now) {
                 self.membership.link(link.node, now, now_ms());
             }
@@ -428,7 +422,7 @@ impl Keeper {
             };
             let members = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
             let members = members.map(|(id, member)| (*id, candidate(member))).collect();
-            if let Err(reason) = node.0.consensus.reconcile(&members, &node.live()).await {
+            if let Err(reason) = node.0.control.group.reconcile(&members, &node.live()).await {
                 tracing::debug!(reason, "the control group could not be changed yet");
             }
         }));
@@ -449,8 +443,8 @@ impl Keeper {
 
     /// Notes who is seen differently now.
     fn remember(&self, sight: &Sight) {
-        let shown = self.node.sight();
-        let mut past = self.node.0.cluster.past();
+        let shown = self.node.cluster().sight();
+        let mut past = self.node.0.upkeep.past();
         past.retain(|node, _| sight.contains_key(node));
         for (node, seen) in sight {
             if shown.get(node).is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason)) {

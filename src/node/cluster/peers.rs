@@ -128,7 +128,8 @@ impl Inbox for Post {
     }
 
     fn is_removed(&self, by: NodeId, why: &str) {
-        let first = self.node.get().is_some_and(|node| node.0.cast_out.set(format!("node {by} says: {why}")).is_ok());
+        let first =
+            self.node.get().is_some_and(|node| node.0.control.cast_out.set(format!("node {by} says: {why}")).is_ok());
         if first {
             tracing::error!(
                 %by,
@@ -147,14 +148,14 @@ impl Node {
             DuplicateNode::Refused { node, .. } => *node,
             DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.who().node,
         };
-        let mut twins = self.0.cluster.twins.lock();
+        let mut twins = self.0.upkeep.twins.lock();
         let before = twins.insert(node, (time::mono(), twin));
         before.is_none_or(|(seen, _)| seen.elapsed() > TWIN_ALARM)
     }
 
     /// Nodes of which there are two, as seen lately.
     pub(crate) fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
-        let twins = self.0.cluster.twins.lock();
+        let twins = self.0.upkeep.twins.lock();
         let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
         lately.map(|(node, (_, twin))| (*node, twin.clone())).collect()
     }
@@ -241,7 +242,7 @@ impl RaftLane for Lanes {
             })?;
             let Vouched { standing, body } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
             if let Some((node, standing)) = self.post.node.get().zip(standing) {
-                node.note_durable_positions(to, standing);
+                node.cluster().note_durable_positions(to, standing);
             }
             Ok(body.0.to_vec())
         })

@@ -189,7 +189,7 @@ impl Node {
     /// # Errors
     /// [`NodeError`].
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
-        self.order(caller, Command::Cluster(Change::StagePlan)).await?;
+        self.control().order(caller, Command::Cluster(Change::StagePlan)).await?;
         Ok(self.plans())
     }
 
@@ -198,7 +198,7 @@ impl Node {
     /// # Errors
     /// [`NodeError`].
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
-        self.order(caller, Command::Cluster(Change::ClearPlan)).await?;
+        self.control().order(caller, Command::Cluster(Change::ClearPlan)).await?;
         Ok(())
     }
 
@@ -212,7 +212,7 @@ impl Node {
         version: u64,
         accept_loss: BTreeSet<NodeId>,
     ) -> Result<u64, NodeError> {
-        self.order(caller, Command::Cluster(Change::CommitPlan { version, accept_loss })).await?;
+        self.control().order(caller, Command::Cluster(Change::CommitPlan { version, accept_loss })).await?;
         Ok(self.state().layout.version)
     }
 
@@ -246,7 +246,7 @@ impl Node {
             return Some(MayReturn::IsUp);
         }
         let not_looked = Some(MayReturn::TooEarly { watched_ms: 0 });
-        self.sight().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
+        self.cluster().sight().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
     }
 
     /// Whoever is removed is refused for ever: a machine that only restarts would be lost by it.
@@ -300,10 +300,10 @@ impl Node {
             let seen = Some(self.state().partings);
             self.check_voters(node)?;
             let index = self.view().index;
-            match self.order(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
+            match self.control().order(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
                 Err(NodeError::Control(Refused::Outrun)) => {
                     let until_ms = now_ms().saturating_add(time::millis(DEPARTURE_PATIENCE));
-                    let _judged_by_what_is_here = self.reach(index.saturating_add(1), until_ms).await;
+                    let _judged_by_what_is_here = self.control().reach(index.saturating_add(1), until_ms).await;
                 }
                 ended => return ended.and_then(|_applied| self.part_of(node)),
             }
@@ -324,15 +324,8 @@ impl Node {
         let node = self.node_named(which)?;
         let until = |lasts: Duration| time::wall_ms().saturating_add(time::millis(lasts));
         let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
-        self.order(caller, Command::Cluster(Change::Drain { node, drain })).await?;
+        self.control().order(caller, Command::Cluster(Change::Drain { node, drain })).await?;
         self.part_of(node)
-    }
-
-    /// Why devices are asked to go elsewhere, where they are.
-    #[must_use]
-    pub fn diverted(&self) -> Option<Drain> {
-        let state = self.state();
-        state.member(self.who().node).and_then(drain_of)
     }
 
     /// A node by its number, or by its name as long as it is in.
@@ -349,7 +342,7 @@ impl Node {
     pub(crate) fn check_voters(&self, node: NodeId) -> Result<(), NodeError> {
         let state = self.state();
         let live = self.live().into_iter().filter(|node| state.member(*node).is_some()).collect();
-        self.0.consensus.may_remove(node, &live).map_err(NodeError::FewVoters)
+        self.0.control.group.may_remove(node, &live).map_err(NodeError::FewVoters)
     }
 
     fn part_of(&self, node: NodeId) -> Result<PartView, NodeError> {

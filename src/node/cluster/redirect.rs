@@ -35,7 +35,7 @@ impl Node {
     /// this node is, unless it says another zone.
     #[must_use]
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
-        let (state, sight, me) = (self.state(), self.sight(), self.who().node);
+        let (state, sight, me) = (self.state(), self.cluster().sight(), self.who().node);
         let mine = state.member(me).map_or(&[][..], |member| &member.addresses);
         let serves = |node: NodeId, member: &Member| {
             if node != me && !is_reached(member.url.as_deref()?, &member.addresses, mine) {
@@ -56,15 +56,9 @@ impl Node {
         candidates.into_iter().map(shown).collect()
     }
 
-    /// Whether devices are asked to go to other nodes: because somebody wants it, or because this one stops.
-    #[must_use]
-    pub fn sends_away(&self) -> bool {
-        self.is_draining() || self.diverted().is_some()
-    }
-
     /// None where this node does not serve.
     fn own_load(&self) -> Option<u8> {
-        (!self.sends_away() && self.is_serving()).then(|| self.figures().load)
+        (!self.cluster().sends_away() && self.cluster().is_serving()).then(|| self.figures().load)
     }
 }
 

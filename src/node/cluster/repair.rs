@@ -83,7 +83,7 @@ impl Node {
         if !self.may_give(view, partition) {
             return None;
         }
-        let surveys = self.0.cluster.repair.surveys.lock();
+        let surveys = self.0.upkeep.repair.surveys.lock();
         let survey = surveys.get(&partition)?;
         let (assignment, me) = (view.assignment(partition), self.who().node);
         let counts = |id: BucketId| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
@@ -94,12 +94,12 @@ impl Node {
     pub async fn keep_repaired(self) {
         let mut rounds = Rounds { under_way: Vec::new(), turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)) };
         loop {
-            self.0.cluster.repair.next_round_ms.store(now_ms() + time::millis(ROOTS_EVERY), Ordering::Relaxed);
+            self.0.upkeep.repair.next_round_ms.store(now_ms() + time::millis(ROOTS_EVERY), Ordering::Relaxed);
             tokio::select! {
                 () = self.drained() => return,
                 () = tokio::time::sleep(ROOTS_EVERY) => {}
             }
-            if self.is_serving() && self.0.store.overlay_bytes() < REPAIR_OVERLAY_BYTES {
+            if self.cluster().is_serving() && self.0.store.overlay_bytes() < REPAIR_OVERLAY_BYTES {
                 rounds.round(&self).await;
             }
         }
@@ -125,12 +125,12 @@ impl Rounds {
         let pairs: BTreeMap<NodeId, BTreeSet<PartitionId>> =
             others.map(|other| (other, partitions(other))).filter(|(_, partitions)| !partitions.is_empty()).collect();
         node.0
-            .cluster
+            .upkeep
             .repair
             .ledger
             .lock()
             .keep(|partition, other| pairs.get(&other).is_some_and(|partitions| partitions.contains(&partition)));
-        let there = pairs.into_iter().filter(|(other, _)| !node.is_silent(*other));
+        let there = pairs.into_iter().filter(|(other, _)| !node.cluster().is_silent(*other));
         let asked = there.map(|(other, partitions)| ask_roots(node, &view, other, partitions));
         for (other, roots) in join_all(asked).await {
             self.compare(node, &view, other, roots);
@@ -138,7 +138,7 @@ impl Rounds {
     }
 
     fn compare(&mut self, node: &Node, view: &Arc<View>, other: NodeId, roots: Vec<(PartitionId, Root)>) {
-        let repair = &node.0.cluster.repair;
+        let repair = &node.0.upkeep.repair;
         for (partition, theirs) in roots {
             let Some(mine) = node.root(view, other, partition) else { continue };
             count(&repair.counts.compared, 1);
@@ -169,10 +169,10 @@ async fn ask_roots(
         steady_ms: now_ms(),
         left_ms: time::millis(ANSWER_BUDGET),
         floor: 0,
-        stamp: node.stamp(),
+        stamp: node.cluster().stamp(),
         request: Request::Roots { partitions: asked },
     };
-    let roots = match node.ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET).await {
+    let roots = match node.cluster().ask(other, Lane::Bulk, question.encode(), ANSWER_BUDGET).await {
         Ok(ResponseFrame { response: Response::Roots(roots), .. })
             if roots.len() == partitions.len() && roots.len() <= PARTITIONS =>
         {
@@ -185,7 +185,7 @@ async fn ask_roots(
 
 /// A comparison has ended.
 fn note(node: &Node, other: NodeId, partition: PartitionId, ended: Option<Ended>) {
-    let repair = &node.0.cluster.repair;
+    let repair = &node.0.upkeep.repair;
     repair.ledger.lock().ended(other, partition, ended, now_ms());
     let Some(ended) = ended.filter(|ended| ended.differing > 0) else { return };
     count(&repair.counts.differing, ended.differing);

@@ -38,7 +38,7 @@ impl Node {
         let (state, live) = (self.state(), self.reached());
         let margins = survives::survives(&state.layout, &live, &state.user_numbers());
         let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
-        let voters = self.0.consensus.voters();
+        let voters = self.0.control.group.voters();
         let votes = voters.iter().filter(|voter| live.contains(voter)).count().checked_sub(voters.len() / 2 + 1);
         let of_data = |cause: Cause| {
             let Cause { partition, owners, need, .. } = cause;
@@ -101,15 +101,14 @@ impl Node {
     /// ask.
     #[must_use]
     pub fn has_met(&self) -> bool {
-        let cluster = &self.0.cluster;
-        if cluster.met.load(Ordering::Acquire) {
+        if self.0.upkeep.met.load(Ordering::Acquire) {
             return true;
         }
         let (state, live) = (self.state(), self.live());
         let owners = state.layout.nodes.keys().filter(|node| live.contains(node)).count();
         let met = 2 * owners > state.layout.nodes.len();
         if met {
-            cluster.met.store(true, Ordering::Release);
+            self.0.upkeep.met.store(true, Ordering::Release);
         }
         met
     }

@@ -1,21 +1,15 @@
-//! What this node shares with the drivers of its part in the cluster: its view of the ring, the way to ask others, what it
-//! noticed about them, and what waits for a word of theirs.
+//! A view of the control state with its lookups, the interface to the network, and the notices of other nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-use tokio::sync::{mpsc, watch};
 
 use crate::Node;
 use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{
-    HEARD_LATELY, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, REPLICAS_MAX, SILENCE_REMEMBERED,
-};
+use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::round_trips::Pings;
@@ -26,7 +20,7 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, ResponseFrame};
+use ringfort_proto::message::{Ended, Notice};
 use ringfort_proto::tasks::ledger;
 
 /// Why there is no answer.
@@ -150,194 +144,7 @@ pub(crate) fn rule(rule: layout::Quorum<'_>) -> Quorum {
 /// How a forwarded write ended, by whom.
 pub type EndedBy = (NodeId, Ended);
 
-/// A forward that waits for its end; forgotten when dropped.
-pub(crate) struct Forwarding {
-    node: Node,
-    pub(crate) job: u64,
-    pub(crate) ended: mpsc::Receiver<EndedBy>,
-}
-
-impl Drop for Forwarding {
-    fn drop(&mut self) {
-        self.node.0.cluster.forwards.lock().remove(&self.job);
-    }
-}
-
 impl Node {
-    /// The way to others, once there is one; the first word counts.
-    pub fn joins_by(&self, wire: Arc<dyn Wire>) {
-        let _already_there = self.0.cluster.wire.set(wire);
-    }
-
-    /// The control state as this node knows it, with what is looked up in it often.
-    #[must_use]
-    pub fn view(&self) -> Arc<View> {
-        let cluster = &self.0.cluster;
-        let (index, state) = self.0.consensus.view();
-        let known = Arc::clone(&cluster.view.read());
-        if known.index >= index && Arc::ptr_eq(&known.state, &state) {
-            return known;
-        }
-        let next = Arc::new(View::new(index, state));
-        let mut view = cluster.view.write();
-        // Two may have read it in this order and come here in the other.
-        if index >= view.index {
-            *view = Arc::clone(&next);
-            cluster.moved.send_if_modified(|moved| std::mem::replace(moved, index) != index);
-        }
-        next
-    }
-
-    /// Whether this node has what it said it had, and its view has come as far as it had already said: before that it may not
-    /// answer for what it owns.
-    #[must_use]
-    pub fn is_serving(&self) -> bool {
-        let cluster = &self.0.cluster;
-        if self.0.cast_out.get().is_some() || !cluster.stand.is_whole() {
-            return false;
-        }
-        if cluster.caught_up.load(Ordering::Acquire) {
-            return true;
-        }
-        let serving = cluster.marks.read(|marks| marks.adopted) <= self.view().state.layout.version;
-        if serving {
-            cluster.caught_up.store(true, Ordering::Release);
-        }
-        serving
-    }
-
-    /// Takes up every view as it comes, so that those who wait for one hear of it.
-    pub async fn follow_views(self) {
-        let mut views = self.0.consensus.watch();
-        while views.changed().await.is_ok() {
-            let _taken_up = self.view();
-        }
-    }
-
-    pub(crate) fn moved(&self) -> watch::Receiver<u64> {
-        self.0.cluster.moved.subscribe()
-    }
-
-    /// Waits until this node's view has come so far; whether it has in time.
-    pub(crate) async fn reach(&self, index: u64, until_ms: u64) -> bool {
-        if self.view().index >= index {
-            return true;
-        }
-        let mut moved = self.moved();
-        let left = Duration::from_millis(until_ms.saturating_sub(now_ms()));
-        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
-    }
-
-    /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
-    pub(crate) fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
-        let (me, now) = (self.who().node, time::mono());
-        let silent = self.0.cluster.silent.lock();
-        owners.sort_by_key(|node| (*node != me, silent.get(node).is_some_and(|until| *until > now)));
-        owners
-    }
-
-    /// A word came from this node.
-    pub(crate) fn heard(&self, from: NodeId) {
-        self.0.cluster.silent.lock().remove(&from);
-    }
-
-    /// Whether nothing came back from it lately.
-    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
-        self.0.cluster.silent.lock().get(&node).is_some_and(|until| *until > time::mono())
-    }
-
-    fn was_silent(&self, node: NodeId) {
-        self.0.cluster.silent.lock().insert(node, time::mono() + SILENCE_REMEMBERED);
-    }
-
-    /// A question about a partition, as this view sees it.
-    pub(crate) fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
-        self.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
-    }
-
-    /// The same with what was read when the partition's floor was this.
-    pub(crate) fn question_at(
-        &self,
-        view: &View,
-        partition: PartitionId,
-        floor: u64,
-        left_ms: u64,
-        request: Request,
-    ) -> Vec<u8> {
-        let epoch = view.assignment(partition).epoch;
-        let stamp = self.stamp();
-        RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
-            .encode()
-    }
-
-    pub(crate) fn ask(
-        &self,
-        to: NodeId,
-        lane: Lane,
-        body: impl AsRef<[u8]>,
-        within: Duration,
-    ) -> Waiting<Result<ResponseFrame, NotAnswered>> {
-        let Some(wire) = self.0.cluster.wire.get() else {
-            return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
-        };
-        let answer = wire.ask(to, lane, body.as_ref(), within);
-        let node = self.clone();
-        Box::pin(async move {
-            match answer.await {
-                Ok(bytes) => {
-                    node.heard(to);
-                    // What does not decode is of another release or no answer at all.
-                    let answer = ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
-                    node.hear_stamp(answer.stamp);
-                    // Before anybody counts it.
-                    if let Some(standing) = answer.standing {
-                        node.note_durable_positions(to, standing);
-                    }
-                    Ok(answer)
-                }
-                Err(why) => {
-                    node.was_silent(to);
-                    Err(why)
-                }
-            }
-        })
-    }
-
-    pub(crate) fn say(&self, to: NodeId, word: &Notice) {
-        if let Some(wire) = self.0.cluster.wire.get() {
-            wire.say(to, word.encode());
-        }
-    }
-
-    /// How long the smallest question to another node and its answer take of late.
-    pub(crate) fn round_trip(&self, to: NodeId) -> Option<Duration> {
-        self.0.cluster.wire.get()?.round_trip(to)
-    }
-
-    /// The last pings to another node.
-    pub(crate) fn pings(&self, to: NodeId) -> Pings {
-        self.0.cluster.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
-    }
-
-    /// Whether anything comes from another node, on whatever connection: who hears nobody says little of itself, and its
-    /// connections still ask for signs of life.
-    pub(crate) fn hears(&self, from: NodeId) -> bool {
-        let ago = self.0.cluster.wire.get().and_then(|wire| wire.heard_ago(from));
-        ago.is_some_and(|ago| ago < HEARD_LATELY)
-    }
-
-    /// Bytes that wait to be written to all others.
-    pub(crate) fn waiting_for_others(&self) -> usize {
-        self.0.cluster.wire.get().map_or(0, |wire| wire.waiting_bytes())
-    }
-
-    /// A member answered there, as somebody says.
-    pub(crate) fn call_at(&self, node: NodeId, address: String) {
-        if let Some(wire) = self.0.cluster.wire.get() {
-            wire.find(node, address);
-        }
-    }
-
     /// Looks for a member there too, besides where the cluster says that it is. Nobody is let in by this.
     fn look_for(&self, node: NodeId, said: Vec<String>) {
         let state = self.state();
@@ -362,7 +169,7 @@ impl Node {
             (*node, reached(*node).into_iter().chain(member.addresses.iter().cloned()).collect())
         };
         let nodes = there.map(places).collect();
-        self.say(from, &Notice::TheyAreHere { nodes });
+        self.cluster().say(from, &Notice::TheyAreHere { nodes });
     }
 
     /// Another node says something.
@@ -382,16 +189,6 @@ impl Node {
             Ok(Notice::LastWords { reason }) => self.hear_last_words(from, reason),
             Err(error) => tracing::debug!(%from, %error, "a word of another node is not understood"),
         }
-    }
-
-    /// A name for a forward, under which its end is told.
-    pub(crate) fn begin_forward(&self) -> Forwarding {
-        let cluster = &self.0.cluster;
-        let job = cluster.next_job.fetch_add(1, Ordering::Relaxed);
-        // One for each owner that may be asked: those of two lists.
-        let (ends, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
-        cluster.forwards.lock().insert(job, ends);
-        Forwarding { node: self.clone(), job, ended }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -63,19 +63,12 @@ pub struct Alarms {
     no_socket: OnceLock<String>,
     /// What others said of themselves.
     heard: Mutex<gossiped::FirstReported>,
-    /// By how many milliseconds this node's clock is behind the middle of all, where that is worth an alarm.
-    behind_ms: AtomicU64,
 }
 
 impl Alarms {
     /// Percent of the last seconds for which this node's timers ran late.
     pub(crate) fn late_percent(&self) -> u64 {
         self.lateness.lock().late().0
-    }
-
-    /// By how much this node's clock is behind those of most others; 0 where it is right, or nobody knows.
-    pub(crate) fn behind_ms(&self) -> u64 {
-        self.behind_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -119,14 +112,14 @@ impl Node {
     pub(crate) fn alarms_seen(&self) -> Vec<Alarm> {
         let found = self.findings();
         let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
-        let mut board = self.0.cluster.alarms.board.lock();
+        let mut board = self.0.upkeep.alarms.board.lock();
         board.look(found, now);
         board.alarms()
     }
 
     /// Nodes that are there and whose link to this one is broken, as long as that is an alarm.
     pub(crate) fn not_reached(&self) -> BTreeSet<NodeId> {
-        let alarms = self.0.cluster.alarms.board.lock().alarms();
+        let alarms = self.0.upkeep.alarms.board.lock().alarms();
         alarms.iter().filter(|alarm| alarm.code == Code::LinkBroken).filter_map(|alarm| alarm.node).collect()
     }
 
@@ -166,7 +159,7 @@ impl Node {
     pub(crate) fn note_syncs(&self) {
         let took = &self.0.store.journal().stats().took;
         self.0
-            .cluster
+            .upkeep
             .alarms
             .syncs
             .lock()
@@ -175,7 +168,7 @@ impl Node {
 
     /// A look at the members came so much later than it was due.
     pub(crate) fn note_lateness(&self, late: Duration) {
-        self.0.cluster.alarms.lateness.lock().look(millis(MEMBERS_TICK), millis(late));
+        self.0.upkeep.alarms.lateness.lock().look(millis(MEMBERS_TICK), millis(late));
     }
 
     fn findings(&self) -> Vec<Finding> {
@@ -208,7 +201,7 @@ impl Node {
     }
 
     fn findings_of_the_disk(&self) -> Vec<Finding> {
-        let Health { space, disk_full, gone, .. } = self.health();
+        let Health { space, disk_full, gone, .. } = self.disk().health();
         let (me, there) = (self.me(), self.0.data_dir.display());
         let mut found = Vec::new();
         if let Some(gone) = gone {
@@ -226,7 +219,7 @@ impl Node {
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         } else if disk_full {
-            let (free, reserve) = (mib(space.map_or(0, |space| space.free)), mib(self.disk_reserve()));
+            let (free, reserve) = (mib(space.map_or(0, |space| space.free)), mib(self.disk().reserve()));
             let cause = format!(
                 "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; reads \
                  and deletes still work."
@@ -262,8 +255,8 @@ impl Node {
         if began_ms > 0 && hangs_ms > millis(SYNC_HANGS) {
             return Some(format!("The disk has not finished writing for {} s.", hangs_ms / 1000));
         }
-        let p99_ms = self.0.cluster.alarms.syncs.lock().too_slow_ms()?;
-        let (late_percent, _) = self.0.cluster.alarms.lateness.lock().late();
+        let p99_ms = self.0.upkeep.alarms.syncs.lock().too_slow_ms()?;
+        let (late_percent, _) = self.0.upkeep.alarms.lateness.lock().late();
         if late_percent >= LATE_PERCENT {
             return None;
         }
@@ -274,14 +267,14 @@ impl Node {
         let (me, mut found) = (self.me(), Vec::new());
         let progress = self.0.store.progress();
         if let Some(failure) = progress.failure() {
-            let to_do = match self.health().index_lacked_room {
+            let to_do = match self.disk().health().index_lacked_room {
                 true => "Make room on the disk. Ringfort then restarts by itself.",
                 false => "Wait: Ringfort restarts and rebuilds it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
             found.push(Finding::new(Code::IndexFailed, me, cause, to_do));
         }
-        if self.health().index_slow {
+        if self.disk().health().index_slow {
             let cause = format!("The index is busy with one step for {} s.", progress.busy_for().as_secs());
             found.push(Finding::new(Code::IndexSlow, me, cause, "Look at the disk."));
         }
@@ -296,7 +289,7 @@ impl Node {
 
     fn damage_met(&self) -> Option<Finding> {
         let met = self.0.store.damage().met();
-        let mut seen = self.0.cluster.alarms.damage.lock();
+        let mut seen = self.0.upkeep.alarms.damage.lock();
         seen.fresh = met.times > seen.times;
         seen.times = met.times;
         let lost = !self.0.store.unreadable().is_empty();
@@ -320,7 +313,7 @@ impl Node {
             );
             found.push(Finding::new(Code::Recovering, me, cause, "Leave it running, and check its disk."));
         }
-        if let Some(why) = self.0.cast_out.get() {
+        if let Some(why) = self.0.control.cast_out.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
             let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` prints the \
                  command.";
@@ -338,7 +331,7 @@ impl Node {
 
     fn dropped(&self) -> Option<Finding> {
         let LogCounts { flooded, lost, unshown } = self.logs()?.counts();
-        let mut seen = self.0.cluster.alarms.dropped.lock();
+        let mut seen = self.0.upkeep.alarms.dropped.lock();
         if flooded + lost + unshown <= *seen {
             return None;
         }
@@ -361,7 +354,7 @@ impl Node {
     fn stuck(&self) -> Option<Finding> {
         let progress = self.handoff_progress();
         let left = if self.handoff_pause().is_some() { 0 } else { progress.partitions };
-        let still_ms = self.0.cluster.alarms.still.lock().look(left, progress.bytes, time::steady_ms().0);
+        let still_ms = self.0.upkeep.alarms.still.lock().look(left, progress.bytes, time::steady_ms().0);
         if still_ms < millis(TRANSFER_STUCK) {
             return None;
         }
@@ -390,20 +383,21 @@ impl Node {
     }
 
     fn of_members(&self, state: &State) -> Vec<Finding> {
-        let (sight, called, mut found, mut doubts) = (self.sight(), self.called(), Vec::new(), BTreeMap::new());
+        let (sight, called, mut found, mut doubts) =
+            (self.cluster().sight(), self.called(), Vec::new(), BTreeMap::new());
         for (node, member) in state.members.iter().filter(|(_, member)| member.state != MemberState::Removed) {
             if let Some(seen) = sight.get(node).filter(|_| *node != self.who().node) {
                 let told = self.end_told(*node, seen);
                 if self.is_rescued(*node, seen) {
                     found.push(of_loop(*node, member, told.as_deref().unwrap_or_default()));
                 }
-                let why = self.0.cluster.reach.why(*node);
+                let why = self.0.upkeep.reach.why(*node);
                 found.extend(links::of_link(*node, member, seen, &called, &why));
-                found.extend(links::of_pace(*node, member, seen, &called, self.round_trip(*node)));
-                let heard = seen.is_heard(now_ms()) || self.hears(*node);
-                let known = members::Known { told, trouble: self.0.cluster.reach.trouble(*node), heard };
+                found.extend(links::of_pace(*node, member, seen, &called, self.cluster().round_trip(*node)));
+                let heard = seen.is_heard(now_ms()) || self.cluster().hears(*node);
+                let known = members::Known { told, trouble: self.0.upkeep.reach.trouble(*node), heard };
                 found.extend(members::of_member(*node, member, seen, known));
-                found.extend(links::of_breaks(*node, member, seen, &called, self.0.cluster.reach.breaks(*node)));
+                found.extend(links::of_breaks(*node, member, seen, &called, self.0.upkeep.reach.breaks(*node)));
                 doubts.insert(*node, self.doubts(*node));
             }
         }
@@ -419,12 +413,12 @@ impl Node {
             let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);
             Some((*node, ahead))
         };
-        let clocks: Vec<(NodeId, i64)> = self.sight().iter().filter_map(ahead).chain([(me, 0)]).collect();
+        let clocks: Vec<(NodeId, i64)> = self.cluster().sight().iter().filter_map(ahead).chain([(me, 0)]).collect();
         let jumped = self.clock_jumped_ms().map(|jumped_ms| of_jump(me, &self.who().name, jumped_ms));
         let is_told = |node| node == me && jumped.is_some();
         let wrong = judge::skewed(&clocks, me);
         let mine_ms = wrong.iter().find(|(node, _)| *node == me).map_or(0, |(_, off_ms)| off_ms.saturating_neg());
-        self.0.cluster.alarms.behind_ms.store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
+        self.0.cluster.behind_ms.store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
         let wrong = wrong.into_iter().filter(|(node, _)| !is_told(*node));
         let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| of_clock(node, off_ms)).collect();
         found.extend(jumped);

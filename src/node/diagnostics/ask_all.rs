@@ -42,9 +42,9 @@ impl Node {
         }
         let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(DIAGNOSIS_BUDGET));
         let request = Request::Diagnosis(Box::new(request.clone()));
-        let stamp = self.stamp();
+        let stamp = self.cluster().stamp();
         let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request }.encode();
-        let asking = self.ask(node, Lane::Bulk, body, DIAGNOSIS_BUDGET);
+        let asking = self.cluster().ask(node, Lane::Bulk, body, DIAGNOSIS_BUDGET);
         match tokio::time::timeout(DIAGNOSIS_BUDGET, asking).await.unwrap_or(Err(NotAnswered::Silent)) {
             Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
             Ok(_) => Err("its answer is not understood"),

@@ -83,7 +83,8 @@ impl Node {
     /// Sends the tails of this node's books to those who keep them, until the node stops.
     pub async fn keep_blackbox(self) {
         let Some(logs) = self.logs().cloned() else { return };
-        let (mut written, mut moved, mut filled) = (logs.written(), self.moved(), self.0.boxes.filled.subscribe());
+        let (mut written, mut moved, mut filled) =
+            (logs.written(), self.control().moved(), self.0.boxes.filled.subscribe());
         let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
         loop {
             written.mark_unchanged();
@@ -184,7 +185,7 @@ impl Node {
 
     /// Keeps lines of another node.
     pub(super) async fn keep_lines(&self, from: NodeId, book: String, lines: Vec<Blob>) -> DiagnosisResponse {
-        if lines.len() > BOX_LINES_MAX || self.check_space().is_err() {
+        if lines.len() > BOX_LINES_MAX || self.disk().check_space().is_err() {
             return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
         }
         let append = move |open: &mut Open| {

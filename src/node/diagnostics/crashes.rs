@@ -78,7 +78,7 @@ impl Node {
 
     /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a courier calls, until the node stops.
     pub async fn keep_crashes(self, mut panics: mpsc::Receiver<PanicRecord>) {
-        let mut moved = self.moved();
+        let mut moved = self.control().moved();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
         let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
         for tick in [&mut lists, &mut delivery] {
@@ -125,7 +125,7 @@ impl Node {
         report.name.clone_from(&self.who().name);
         report.fatal = false;
         report.repeats = before;
-        report.uptime_ms = time::millis(self.0.started.elapsed());
+        report.uptime_ms = time::millis(self.0.cluster.started.elapsed());
         report.memory = procfs::memory(me, procfs::Group::own().as_ref());
         report.open_files = procfs::open_files(me);
         report.disk = self.space().map(|space| Disk { free: space.free, total: space.total });
@@ -253,7 +253,7 @@ impl Node {
             standing: None,
             floor: 0,
             purged: None,
-            stamp: self.stamp(),
+            stamp: self.cluster().stamp(),
             response,
         }
         .encode()
@@ -272,7 +272,7 @@ impl Node {
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
         // Each reads a disk and uses a core for a moment, as looking through a book does.
-        let Ok(turn) = self.enter_log_search() else {
+        let Ok(turn) = self.permits().enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
         let crashes = self.crash_files();

@@ -156,12 +156,12 @@ impl Node {
     /// # Errors
     /// [`NodeError::Io`] where the check itself failed.
     pub async fn examine(&self) -> Result<Examination, NodeError> {
-        let place = self.long_job()?;
+        let place = self.permits().long_job()?;
         let node = self.clone();
         worker::block("examining the store", move || {
             let _place = place;
             // An index that has failed is examined as it is.
-            let _behind = node.wait_for_all_of_it();
+            let _behind = node.keys().wait_for_all_of_it();
             let state = node.state();
             let mut tally = Tally::new();
             tally.unreadable.extend(node.0.store.unreadable().in_words());

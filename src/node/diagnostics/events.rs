@@ -77,7 +77,7 @@ pub struct Following {
 impl Node {
     /// Looks at the cluster whenever something may have changed, until the node stops.
     pub async fn keep_events(self) {
-        let (mut moved, mut sights) = (self.moved(), self.sights());
+        let (mut moved, mut sights) = (self.control().moved(), self.sights());
         let mut tick = tokio::time::interval(EVENTS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Of what is wrong at the beginning the first look tells.
@@ -110,7 +110,7 @@ impl Node {
             log_members(&mut presence, &after);
             let mut events = self.orders_behind(&mut orders);
             events.extend(event::between(&before, &after));
-            let brought = self.0.cluster.repair.counts.brought.load(Ordering::Relaxed);
+            let brought = self.0.upkeep.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, time::steady_ms().0);
             events.extend(repaired.map(|repaired| Event::repaired(self.who().node, repaired)));
             self.record_events(events);
@@ -160,7 +160,7 @@ impl Node {
     /// Hears of further events.
     #[must_use]
     pub fn new_events(&self) -> watch::Receiver<u64> {
-        self.0.cluster.timeline.last_seq.subscribe()
+        self.0.upkeep.timeline.last_seq.subscribe()
     }
 
     /// All that is kept behind this one; without one, all that is kept.
@@ -168,7 +168,7 @@ impl Node {
     pub fn events_after(&self, id: Option<EventId>) -> Following {
         let mine = EventId { node: self.who().node, start: self.life(), seq: 0 };
         let known = id.filter(|id| (id.node, id.start) == (mine.node, mine.start));
-        let kept = self.0.cluster.timeline.recent.lock();
+        let kept = self.0.upkeep.timeline.recent.lock();
         let rest = kept.after(known.map_or(0, |id| id.seq));
         let last = EventId { seq: kept.last(), ..mine };
         let events = rest.events.into_iter().map(|told| view(EventId { seq: told.seq, ..mine }, told)).collect();
@@ -181,7 +181,7 @@ impl Node {
     }
 
     fn scene(&self) -> ClusterSnapshot {
-        let (state, sight, me) = (self.state(), self.sight(), self.who().node);
+        let (state, sight, me) = (self.state(), self.cluster().sight(), self.who().node);
         let member = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match sight.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
@@ -193,7 +193,7 @@ impl Node {
             let addresses = member.addresses.clone();
             (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
         };
-        let message::Status { leader, term, .. } = self.0.consensus.status();
+        let message::Status { leader, term, .. } = self.0.control.group.status();
         // Before what they are about, which otherwise could be told of after its alarm.
         let alarms = self.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
         ClusterSnapshot {

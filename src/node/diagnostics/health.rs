@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use crate::diagnostics::crashes::last_words;
-use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::allocator;
 use ringfort_base::exit;
@@ -36,7 +35,7 @@ pub struct Health {
 
 impl Health {
     /// What is written now would be found by no next start.
-    fn keeps_nothing(&self) -> bool {
+    pub(crate) fn keeps_nothing(&self) -> bool {
         self.gone.is_some() || matches!(self.taken, Some(Taken::Journal(_)))
     }
 }
@@ -60,33 +59,10 @@ impl Rest {
 }
 
 impl Node {
-    /// Refuses new data while free space is below the reserve.
-    ///
-    /// # Errors
-    /// [`NodeError::DiskFull`], [`NodeError::NoFiles`], [`NodeError::FilesGone`].
-    pub(crate) fn check_space(&self) -> Result<(), NodeError> {
-        let health = self.health();
-        if health.keeps_nothing() {
-            return Err(NodeError::FilesGone);
-        }
-        let Health { space, disk_full, .. } = health;
-        if let Some(left) = space.and_then(|space| space.short_of_files()) {
-            return Err(NodeError::NoFiles { left });
-        }
-        if disk_full {
-            return Err(NodeError::DiskFull { reserve_mib: self.disk_reserve() / (1024 * 1024) });
-        }
-        Ok(())
-    }
-
-    pub(crate) fn health(&self) -> Health {
-        self.0.health.read().clone()
-    }
-
     /// Free and total space as last seen.
     #[must_use]
     pub fn space(&self) -> Option<Space> {
-        self.health().space
+        self.disk().health().space
     }
 
     /// Looks at free space and the index now.
@@ -96,13 +72,13 @@ impl Node {
     pub fn check_disk(&self) -> std::io::Result<()> {
         self.look_at_roots();
         let space = space::look(&self.0.data_dir)?;
-        let disk_full = space.is_short(self.disk_reserve());
+        let disk_full = space.is_short(self.disk().reserve());
         self.0.store.progress().hold_proofs(!space.has_files_for_a_proof());
         self.0.store.set_short_of_space(disk_full);
         let index_slow = self.0.store.progress().busy_for() > INDEX_STALL_ALARM;
-        let mut health = self.0.health.write();
+        let mut health = self.0.disk.health.write();
         if disk_full != health.disk_full {
-            let (free, reserve, files) = (space.free, self.disk_reserve(), space.files.map(|files| files.free));
+            let (free, reserve, files) = (space.free, self.disk().reserve(), space.files.map(|files| files.free));
             tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
         }
         *health = Health { space: Some(space), disk_full, index_slow, ..health.clone() };
@@ -111,7 +87,7 @@ impl Node {
 
     fn look_at_roots(&self) {
         let gone = self.0.roots.gone(&self.0.data_dir).map(|place| place.display().to_string());
-        let mut health = self.0.health.write();
+        let mut health = self.0.disk.health.write();
         if gone != health.gone {
             tracing::error!(gone, "whether the directories of this node are there changed");
             health.gone = gone;
@@ -155,11 +131,11 @@ impl Node {
         let progress = self.0.store.progress();
         let index = self.0.data_dir.join("index");
         if let Some(failure) = progress.failure() {
-            let mut health = self.0.health.write();
+            let mut health = self.0.disk.health.write();
             health.index_lacked_room |= failure.full || health.disk_full;
             let lacked_room = health.index_lacked_room;
             // A new start does not help before there is room.
-            let room = health.space.is_some_and(|space| !space.is_short(self.disk_reserve()));
+            let room = health.space.is_some_and(|space| !space.is_short(self.disk().reserve()));
             drop(health);
             if room && !self.is_draining() {
                 if lacked_room {

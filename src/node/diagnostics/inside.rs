@@ -226,7 +226,7 @@ impl Node {
             name: who.name.clone(),
             release: release::own().to_owned(),
             at: time::rfc3339(time::wall_ms()),
-            process: process(self.0.started, self.0.cluster.alarms.late_percent()),
+            process: process(self.0.cluster.started, self.0.upkeep.alarms.late_percent()),
             window_s: window.as_secs(),
             threads: threads(),
             tasks,

@@ -36,7 +36,7 @@ impl Node {
     /// How this node does.
     #[must_use]
     pub fn figures(&self) -> LoadReport {
-        self.0.cluster.figures.lock().now
+        self.0.upkeep.figures.lock().now
     }
 
     pub(crate) fn note_figures(&self) {
@@ -47,10 +47,10 @@ impl Node {
             total: space.map_or(0, |space| space.total),
             stored: self.surveyed_bytes().unwrap_or_else(|| self.0.store.index_bytes()),
         };
-        let bytes = self.0.cluster.handed_off.load(Ordering::Relaxed);
+        let bytes = self.0.upkeep.handed_off.load(Ordering::Relaxed);
         let eta_s = self.handoff_progress().eta.map(|eta| eta.as_secs());
         let digests = Some(self.digests_now());
-        let mut figures = self.0.cluster.figures.lock();
+        let mut figures = self.0.upkeep.figures.lock();
         let came = bytes.saturating_sub(figures.now.handoff.bytes);
         let handoff = HandoffNews { bytes, bytes_per_s: came / SAMPLE_EVERY.as_secs().max(1), eta_s };
         figures.now =

@@ -389,7 +389,7 @@ impl Node {
             samples: series.samples(range),
             range,
             last_minute: series.last_minute(),
-            forecast: series.forecast(self.disk_reserve()),
+            forecast: series.forecast(self.disk().reserve()),
         }
     }
 
@@ -443,7 +443,7 @@ impl Node {
         let stats = self.0.store.journal().stats();
         Counters {
             at_ms: time::wall_ms(),
-            mono_ms: time::millis(time::mono().saturating_duration_since(self.0.started)),
+            mono_ms: time::millis(time::mono().saturating_duration_since(self.0.cluster.started)),
             operations: self.0.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),

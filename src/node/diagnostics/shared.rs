@@ -82,14 +82,14 @@ impl Node {
         let entries = |count: usize| (Some(count as u64), None);
         match id {
             Id::Values => (None, Some(self.0.store.index_bytes())),
-            Id::Liveness => entries(self.sight().len()),
-            Id::News => entries(self.sight().values().filter(|seen| seen.news.is_some()).count()),
+            Id::Liveness => entries(self.cluster().sight().len()),
+            Id::News => entries(self.cluster().sight().values().filter(|seen| seen.news.is_some()).count()),
             Id::Hints => {
                 let hints = &self.0.cluster.hints;
                 entries(hints.nodes().into_iter().map(|node| hints.waiting(node).0).sum())
             }
             Id::Marks => entries(self.0.cluster.marks.read(|marks| marks.synced.len())),
-            Id::Reaches => entries(self.0.cluster.stand.memory.read(|known| known.others.len())),
+            Id::Reaches => entries(self.0.cluster.durability.memory.read(|known| known.others.len())),
             Id::Surveys => entries(self.surveyed()),
             Id::Events => entries(self.events_after(None).events.len()),
             Id::Configuration => entries(self.settings().config.len()),
@@ -122,7 +122,7 @@ impl Node {
                 lacks.map_or(all, |found| format!("{} {}", found.cause, found.to_do))
             }
             Kind::Gossip => {
-                let sight = self.sight();
+                let sight = self.cluster().sight();
                 let good = sight.values().filter(|seen| seen.link == Link::Good).count();
                 match sight.len() {
                     0 => "there is no other node to talk to".to_owned(),
@@ -134,8 +134,8 @@ impl Node {
     }
 
     fn consensus_now(&self) -> String {
-        let status = self.0.consensus.status();
-        let voters: Vec<String> = self.0.consensus.voters().iter().map(ToString::to_string).collect();
+        let status = self.0.control.group.status();
+        let voters: Vec<String> = self.0.control.group.voters().iter().map(ToString::to_string).collect();
         let leads = match status.leader {
             Some(leader) => format!("node {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),

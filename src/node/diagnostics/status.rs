@@ -129,7 +129,7 @@ impl Node {
     }
 
     fn control_view(&self) -> ControlView {
-        let message::Status { leader, term, next, generation, contact_ms, .. } = self.0.consensus.status();
+        let message::Status { leader, term, next, generation, contact_ms, .. } = self.0.control.group.status();
         ControlView { leader, term, applied: next, generation, contact_ms }
     }
 
@@ -151,14 +151,14 @@ impl Node {
             release: release::own(),
             commit: COMMIT,
             worker_pid: std::process::id(),
-            serving: match (self.sends_away(), self.is_serving()) {
+            serving: match (self.cluster().sends_away(), self.cluster().is_serving()) {
                 (true, _) => "draining",
                 (false, true) => "yes",
                 (false, false) => "recovering",
             },
             addresses: self.addresses(),
             loopback_only: self.is_loopback_only(),
-            uptime_s: time::mono().saturating_duration_since(self.0.started).as_secs(),
+            uptime_s: time::mono().saturating_duration_since(self.0.cluster.started).as_secs(),
             partitions: self.owned_partitions(),
             buckets: self.state().visible_buckets().count(),
             ring: self.ring_counts(),
@@ -168,7 +168,7 @@ impl Node {
             disk: Disk {
                 free: space.map_or(0, |space| space.free),
                 total: space.map_or(0, |space| space.total),
-                reserve: self.disk_reserve(),
+                reserve: self.disk().reserve(),
                 index: self.0.store.index_bytes(),
             },
             journal: JournalCounts {
@@ -186,7 +186,7 @@ impl Node {
         let status = self.status();
         let busy_us = self.0.store.journal().stats().busy_ns.load(Ordering::Relaxed) / 1000;
         let gauge = |name, help, value| Gauge { name, help, value };
-        let counts = &self.0.cluster.repair.counts;
+        let counts = &self.0.upkeep.repair.counts;
         let repair = |name, help, of: fn(&Counts) -> &AtomicU64| gauge(name, help, of(counts).load(Ordering::Relaxed));
         self.0.telemetry.prometheus(&[
             gauge("ringfort_journal_records_total", "Records made durable.", status.journal.records),

@@ -162,7 +162,7 @@ impl Gathered {
 impl Node {
     /// Writes entries until that of this node's stop is on disk.
     pub async fn keep_timeline(self) {
-        let Some(mut queue) = self.0.cluster.timeline.queue.lock().take() else { return };
+        let Some(mut queue) = self.0.upkeep.timeline.queue.lock().take() else { return };
         let mut book = None;
         while let Some(first) = queue.recv().await {
             let mut records = vec![first];
@@ -194,14 +194,14 @@ impl Node {
 
     /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
     pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
-        let timeline = &self.0.cluster.timeline;
+        let timeline = &self.0.upkeep.timeline;
         let (node, start) = (self.who().node, self.life());
         let mut recent = timeline.recent.lock();
         for event in events {
             let (seq, at_ms) = (recent.last() + 1, time::wall_ms());
             let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
             if numbered.event.kind.is_kept() {
-                let clock = self.stamp().max(numbered.stamp.0);
+                let clock = self.cluster().stamp().max(numbered.stamp.0);
                 let last = Stamp(timeline.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
                 numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
                 timeline.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
@@ -293,7 +293,7 @@ impl Node {
 
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
         let (node, start) = (self.who().node, self.life());
-        let recent = self.0.cluster.timeline.recent.lock();
+        let recent = self.0.upkeep.timeline.recent.lock();
         let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
         fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
     }

@@ -33,7 +33,7 @@ pub struct ClientView {
 impl Node {
     /// Somebody asks for values.
     pub fn note_caller(&self, caller: &Caller) {
-        let counted = &self.0.askers;
+        let counted = &self.0.top_clients;
         // Whoever asks much is met often enough; the others pay nothing.
         if !counted.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {
             return;
@@ -44,7 +44,7 @@ impl Node {
 
     /// Who asked most in the last minute, where that is something to speak of.
     pub(crate) fn askers(&self) -> Vec<ClientView> {
-        let mut askers = self.0.askers.askers.lock();
+        let mut askers = self.0.top_clients.askers.lock();
         let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
         if all.saturating_mul(ASKERS_SAMPLED) < ASKERS_MIN {
             return Vec::new();

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::Node;
 use crate::access::Caller;
 use crate::error::NodeError;
 use ringfort_base::limits::{
@@ -74,13 +73,13 @@ fn take(places: &Arc<Semaphore>, many: usize) -> Result<Permit, NodeError> {
     Arc::clone(places).try_acquire_many_owned(many).map_err(|_full| NodeError::Busy)
 }
 
-impl Node {
+impl Permits {
     /// A place for one live stream of the console.
     ///
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
     pub fn enter_live(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.streams_of(caller, &self.0.places.live), 1)
+        take(self.streams_of(caller, &self.live), 1)
     }
 
     /// A turn to look through a book.
@@ -88,7 +87,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
     pub(crate) fn enter_log_search(&self) -> Result<Permit, NodeError> {
-        take(&self.0.places.log_searches, 1)
+        take(&self.log_searches, 1)
     }
 
     /// A place for one stream of events.
@@ -96,38 +95,38 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
     pub fn enter_events(&self, caller: &Caller) -> Result<Permit, NodeError> {
-        take(self.streams_of(caller, &self.0.places.events), 1)
+        take(self.streams_of(caller, &self.events), 1)
     }
 
     /// The owner's streams are apart: nobody takes the owner's, and the owner's leave room on the control socket.
     fn streams_of<'a>(&'a self, caller: &Caller, others: &'a Arc<Semaphore>) -> &'a Arc<Semaphore> {
-        if caller.via == Via::Local { &self.0.places.owner_streams } else { others }
+        if caller.via == Via::Local { &self.owner_streams } else { others }
     }
 
     pub(crate) fn inside_now(&self) -> usize {
-        REQUESTS_MAX.saturating_sub(self.0.places.requests.available_permits())
+        REQUESTS_MAX.saturating_sub(self.requests.available_permits())
     }
 
-    /// A place inside the door for one request.
+    /// A place for one request.
     ///
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
     pub fn enter(&self) -> Result<Permit, NodeError> {
-        take(&self.0.places.requests, 1)
+        take(&self.requests, 1)
     }
 
     /// The same after a short wait in line.
     ///
     /// # Errors
     /// [`NodeError::Busy`] where the line is full or too slow.
-    pub async fn wait_to_enter(self) -> Result<Permit, NodeError> {
-        self.0.places.wait_in_line(pulse::standstills).await
+    pub async fn wait_to_enter(self: Arc<Self>) -> Result<Permit, NodeError> {
+        self.wait_in_line(pulse::standstills).await
     }
 
     /// Whether the line is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.0.places.waiting.available_permits() == 0
+        self.waiting.available_permits() == 0
     }
 
     /// Room for so many more bytes of a request's body, of which there are `before` in memory.
@@ -135,8 +134,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where all of it is taken.
     pub fn reserve_body(&self, before: usize, more: usize) -> Result<Permit, NodeError> {
-        let places = &self.0.places;
-        take(if before + more <= SMALL_BYTES { &places.small_bodies } else { &places.bodies }, more)
+        take(if before + more <= SMALL_BYTES { &self.small_bodies } else { &self.bodies }, more)
     }
 
     /// A turn to list keys, waited for.
@@ -144,7 +142,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where it does not come in time.
     pub(crate) async fn list_turn(&self) -> Result<Permit, NodeError> {
-        let turn = timeout(OPERATION_BUDGET, Arc::clone(&self.0.places.lists).acquire_owned());
+        let turn = timeout(OPERATION_BUDGET, Arc::clone(&self.lists).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
 
@@ -153,7 +151,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where it does not come before the other node gives up.
     pub(crate) async fn rows_turn(&self) -> Result<Permit, NodeError> {
-        let turn = timeout(ROWS_BUDGET, Arc::clone(&self.0.places.rows).acquire_owned());
+        let turn = timeout(ROWS_BUDGET, Arc::clone(&self.rows).acquire_owned());
         turn.await.ok().and_then(Result::ok).ok_or(NodeError::Busy)
     }
 
@@ -162,7 +160,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.
     pub(crate) fn long_job(&self) -> Result<Permit, NodeError> {
-        take(&self.0.places.long_jobs, 1)
+        take(&self.long_jobs, 1)
     }
 }
 

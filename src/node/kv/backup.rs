@@ -3,27 +3,57 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::access::Caller;
+use crate::cluster::handle::Cluster;
+use crate::control::Control;
+use crate::disk::DataDisk;
 use crate::error::NodeError;
+use crate::kv::Keys;
+use crate::kv::admission::Permits;
+use crate::kv::backup::claim::Attempts;
 use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
 use crate::kv::export::{Lines, Pieces};
-use crate::{Node, worker};
+use crate::stopping::Stopping;
+use crate::tasks::TaskService;
+use crate::worker;
 use ringfort_base::{release, time};
 use ringfort_proto::control::Command;
+use ringfort_proto::kv::backup::Schedule;
 
-pub mod claim;
+mod claim;
 mod files;
 pub mod format;
 pub mod keeper;
 pub mod restore;
+
 const DOING: &str = "writing a backup";
 
 /// Pieces waiting for a slow reader.
 const PIECES_AHEAD: usize = 2;
+
+/// Makes backups, on request and by a schedule, and restores them.
+pub struct Backups {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    tasks: Arc<TaskService>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    /// None: only on request.
+    schedule: Option<Schedule>,
+    /// Why the last scheduled one was not made.
+    failed: Mutex<Option<String>>,
+    /// When this node last owed no backup, by the steady clock.
+    good_ms: AtomicU64,
+    attempts: Attempts,
+}
 
 /// A file with a backup on the disk of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -41,18 +71,33 @@ fn refused(what: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{what}; nothing was changed"))
 }
 
-impl Node {
+impl Backups {
+    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    pub(crate) fn new(
+        schedule: Option<Schedule>,
+        control: Arc<Control>,
+        cluster: Arc<Cluster>,
+        keys: Keys,
+        tasks: Arc<TaskService>,
+        disk: Arc<DataDisk>,
+        permits: Arc<Permits>,
+        stopping: Stopping,
+    ) -> Self {
+        let (failed, good_ms, attempts) = (Mutex::default(), AtomicU64::new(time::steady_ms().0), Attempts::default());
+        Self { control, cluster, keys, tasks, disk, permits, stopping, schedule, failed, good_ms, attempts }
+    }
+
     /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn backup(&self, caller: &Caller) -> Result<Pieces, NodeError> {
-        let place = Arc::new(self.long_job()?);
+    pub async fn make(&self, caller: &Caller) -> Result<Pieces, NodeError> {
+        let place = Arc::new(self.permits.long_job()?);
         // Buckets and users of a moment ago are in it, and the audit knows who has it. Values are saved also without a majority.
-        if self.0.consensus.catch_up().await.is_ok() {
-            self.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
+        if self.control.group.catch_up().await.is_ok() {
+            self.control.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
         }
-        let view = self.view();
+        let view = self.control.view();
         let state = Arc::clone(&view.state);
         if state.is_being_restored() {
             state
@@ -63,8 +108,8 @@ impl Node {
         let head = Head {
             format: FORMAT,
             release: release::own().to_owned(),
-            cluster: self.who().cluster.to_string(),
-            node: self.who().name.clone(),
+            cluster: self.cluster.who.cluster.to_string(),
+            node: self.cluster.who.name.clone(),
             at: time::rfc3339(time::wall_ms()),
         };
         let access = Access {
@@ -76,7 +121,7 @@ impl Node {
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let node = self.clone();
+        let keys = self.keys.clone();
         worker::feed("backup", to.clone(), async move {
             let mut saved = Ok(writer);
             for (name, bucket) in state.visible_buckets() {
@@ -85,7 +130,7 @@ impl Node {
                     continue;
                 }
                 let Ok(writer) = saved else { break };
-                let lines = node.rows_of(bucket, Arc::clone(&place));
+                let lines = keys.rows_of(bucket, Arc::clone(&place));
                 let definition = bucket.definition.clone();
                 let head = BucketHead { name: name.clone(), definition, columns: bucket.columns.clone() };
                 saved = save(writer, head, lines, &to).await;

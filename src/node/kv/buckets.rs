@@ -29,25 +29,6 @@ impl Node {
         self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 
-    /// One bucket, as this node's copy has it.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
-    pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
-        self.view().defined(name).cloned()
-    }
-
-    /// The same; one that is not known here may have been made elsewhere a moment ago, and is waited for.
-    ///
-    /// # Errors
-    /// [`NodeError::NoSuchBucket`].
-    pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
-        match self.view_with(name).await {
-            Ok(view) => view.defined(name).cloned(),
-            Err(error) => self.bucket_here(name).or(Err(error)),
-        }
-    }
-
     /// Makes or changes a bucket. Returns whether it is new.
     ///
     /// # Errors
@@ -55,7 +36,7 @@ impl Node {
     pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.
-        self.0.consensus.catch_up().await?;
+        self.0.control.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
             return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
@@ -63,7 +44,7 @@ impl Node {
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
         let definition = with_options(known.unwrap_or_default(), &options);
         let command = Command::PutBucket { name: name.to_owned(), definition };
-        let applied = self.order(caller, command).await?;
+        let applied = self.control().order(caller, command).await?;
         if applied == Applied::Made {
             tracing::info!(bucket = name, "bucket made");
         }
@@ -75,10 +56,10 @@ impl Node {
     /// # Errors
     /// [`NodeError::NoSuchBucket`] and others.
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        match self.bucket_view(name).await {
+        match self.control().bucket_view(name).await {
             Ok(bucket) => {
-                self.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
-                self.0.store.progress().purge(bucket.id);
+                self.control().order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
+                self.keys().purge(bucket.id);
             }
             // The restore has not created it yet.
             Err(NodeError::Restoring { .. }) => {}
@@ -86,7 +67,9 @@ impl Node {
         }
         let restore = self.state().unfinished_restores().find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
-            self.order_in_words(caller, format!("gives up the restore of `{name}`"), restore.without(name)).await?;
+            self.control()
+                .order_in_words(caller, format!("gives up the restore of `{name}`"), restore.without(name))
+                .await?;
         }
         tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
         Ok(())

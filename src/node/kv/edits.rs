@@ -20,7 +20,7 @@ impl Node {
     /// Notes a change that was made. Without a majority for the audit only the log has it: data can be changed all the same.
     pub async fn note_edit(&self, caller: &Caller, bucket: &str, key: &Key) {
         let Some(words) = self.edit_in_words(bucket, key) else { return };
-        if let Err(error) = self.order_in_words(caller, words, Command::Note).await {
+        if let Err(error) = self.control().order_in_words(caller, words, Command::Note).await {
             tracing::warn!(%error, by = %caller.name, bucket, "a value was changed by hand, and the audit does not know it");
         }
     }

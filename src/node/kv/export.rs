@@ -11,13 +11,14 @@ use tokio::sync::mpsc;
 use crate::cluster::view::now_ms;
 use crate::diagnostics::drill;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::admission::Permit;
 use crate::kv::export::columns::Columns;
 use crate::kv::export::table::CsvStyle;
 use crate::kv::import::exported;
 use crate::kv::list::Range;
 use crate::kv::list::walk::{Ready, Walk};
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::limits::{EXPORT_AHEAD, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
@@ -48,15 +49,15 @@ pub enum Form {
     Csv(CsvStyle),
 }
 
-impl Node {
+impl Keys {
     /// Begins an export of the keys that begin with `prefix`. What is wrong with the first piece is an answer; later it
     /// breaks the stream off.
     ///
     /// # Errors
     /// [`NodeError`].
     pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
-        let bucket = self.view_with(name).await?.named(name)?.clone();
-        let place = Arc::new(self.long_job()?);
+        let bucket = self.0.control.view_with(name).await?.named(name)?.clone();
+        let place = Arc::new(self.0.permits.long_job()?);
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let text = match form {
             Form::Ndjson => Text::Lines { definition: Some(bucket.definition.clone()).filter(|it| !it.is_usual()) },

@@ -8,7 +8,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
-use std::io::{Seek, Write};
+use std::io::Seek;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -28,7 +28,6 @@ use ringfort_proto::control::{Bucket, Command, Refused};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::kv::object::Action;
-use ringfort_store::data_dir;
 
 pub(crate) mod exported;
 pub mod row_write;
@@ -42,9 +41,6 @@ mod values;
 
 /// A request body, piece by piece; an error ends it.
 pub type Pieces = mpsc::Receiver<Result<Bytes, io::Error>>;
-
-/// Pieces of a body that are written together.
-const PIECES_AT_ONCE: usize = 16;
 
 /// How an import is to be done.
 #[derive(Debug, Clone)]
@@ -128,17 +124,17 @@ impl Node {
     ) -> Result<Import, NodeError> {
         check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
         // Refused before it is sent; but a slow upload takes no place from others.
-        drop(self.long_job()?);
-        let file = self.take_in(body).await;
+        drop(self.permits().long_job()?);
+        let file = self.disk().take_in(body).await;
         // First, because lost access is also a reason why an upload breaks off.
-        self.recheck(caller)?;
+        self.control().recheck(caller)?;
         let file = file?;
-        let place = self.long_job()?;
+        let place = self.permits().long_job()?;
         let shape = options.shape.clone();
         let read = worker::block("reading a file", move || Survey::of(&file, &shape).map(|survey| (file, survey)));
         let (file, survey) = read.await?;
         survey.check(&options.shape)?;
-        let made = match self.view_with(name).await {
+        let made = match self.control().view_with(name).await {
             Ok(_) => false,
             Err(_missing) if !caller.only.is_empty() => {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
@@ -146,9 +142,9 @@ impl Node {
             }
             Err(_missing) => self.put_bucket(caller, name, survey.options()).await?,
         };
-        let bucket = self.view_with(name).await?.named(name)?.clone();
+        let bucket = self.control().view_with(name).await?.named(name)?.clone();
         // Before the first row: nothing is imported that the audit does not know of.
-        self.order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
+        self.control().order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
         let report = ImportReport {
             bucket: name.to_owned(),
             bucket_made: made,
@@ -156,29 +152,6 @@ impl Node {
             ..ImportReport::default()
         };
         Ok(Import { node: self.clone(), caller: caller.clone(), bucket, options, file, survey, report, place })
-    }
-
-    /// Keeps a body in a file without a name, which is gone with the last who has it open.
-    pub(crate) async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
-        let failed = |source| NodeError::Io { doing: "keeping the upload", source };
-        let dir = self.0.data_dir.clone();
-        let mut file = worker::block("keeping the upload", move || data_dir::unnamed(&dir).map_err(failed)).await?;
-        while let Some(piece) = body.recv().await {
-            let broke = |error| NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"));
-            let mut pieces = vec![piece.map_err(broke)?];
-            while pieces.len() < PIECES_AT_ONCE
-                && let Ok(piece) = body.try_recv()
-            {
-                pieces.push(piece.map_err(broke)?);
-            }
-            self.check_space()?;
-            let written = worker::block("keeping the upload", move || {
-                pieces.iter().try_for_each(|piece| file.write_all(piece)).map_err(failed)?;
-                Ok(file)
-            });
-            file = written.await?;
-        }
-        Ok(file)
     }
 }
 
@@ -192,14 +165,14 @@ impl Import {
         let columns = merged(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
         let (existing, shape) = (options.existing, options.shape);
-        let storing = Storing::new(node.clone(), bucket, existing, report, Progress::new(to, survey.rows));
+        let storing = Storing::new(node.keys().clone(), bucket, existing, report, Progress::new(to, survey.rows));
         let stored = worker::block("importing", move || {
             let _place = place;
             store_all(storing, &survey, &file, &shape)
         });
         let report = stored.await?;
         if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {
-            node.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
+            node.control().order(&caller, Command::SetColumns { bucket: name, columns }).await?;
         }
         Ok(report)
     }

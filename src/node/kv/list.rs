@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use crate::Node;
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::list::walk::{Ready, Walk};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
@@ -53,13 +53,13 @@ pub struct Range {
     pub way: Way,
 }
 
-impl Node {
+impl Keys {
     /// A page of a bucket's keys.
     ///
     /// # Errors
     /// [`NodeError`].
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
-        let bucket = self.view_with(bucket).await?.named(bucket)?.id;
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
@@ -73,7 +73,7 @@ impl Node {
         range: Range,
         limit: usize,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
-        let bucket = self.view_with(bucket).await?.named(bucket)?.id;
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Whole).await
     }
 
@@ -85,7 +85,7 @@ impl Node {
         depth: Depth,
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
-        let turn = Arc::new(self.list_turn().await?);
+        let turn = Arc::new(self.0.permits.list_turn().await?);
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
         let (skip_until_ms, mut has_skipped) = (now_ms() + SKIPPING_MS_MAX, false);
         // One more than are shown says whether there are more.

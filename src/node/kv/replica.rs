@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use crate::cluster::view::{Known, View, now_ms};
-use crate::error::NodeError;
 use crate::kv::coordinator;
 use crate::kv::coordinator::WriteRequest;
 use crate::{Node, worker};
@@ -45,7 +44,7 @@ impl Node {
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let (partition, floor, response) = match RequestFrame::decode(bytes) {
             Ok(question) => {
-                self.hear_stamp(question.stamp);
+                self.cluster().hear_stamp(question.stamp);
                 // Before anything is read: what is told is of now or later.
                 let partition = question.partition();
                 let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
@@ -58,7 +57,7 @@ impl Node {
         };
         let (view, steady_ms, standing) = (self.view().index, time::steady_ms().0, self.durable_positions());
         let purged = partition.and_then(|partition| self.0.store.purged(partition));
-        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.stamp(), response }.encode()
+        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.cluster().stamp(), response }.encode()
     }
 
     /// This node's floor. Whoever asks for objects would not store what was read below its own.
@@ -78,7 +77,7 @@ impl Node {
             return Response::Diagnosis(Box::new(Box::pin(self.find(from, *request)).await));
         }
         if let Request::Task(request) = question.request {
-            return Response::Task(Box::new(Box::pin(self.answer_task_request(*request)).await));
+            return Response::Task(Box::new(Box::pin(self.tasks().answer(*request)).await));
         }
         let partition = question.partition();
         let spans_many = matches!(question.request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_));
@@ -87,7 +86,7 @@ impl Node {
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
         // A question from the future waits for the layout that it speaks of.
-        if !self.is_serving() || !self.reach(question.view, until_ms).await {
+        if !self.cluster().is_serving() || !self.control().reach(question.view, until_ms).await {
             if let Request::Merges(merges) = question.request {
                 return Response::Merged(vec![Merged::Refused; merges.len()]);
             }
@@ -124,7 +123,7 @@ impl Node {
             }
             Request::These { partition, places } => self.these(&view, partition, &places),
             Request::Where { place } => self.show(&view, &place),
-            Request::Rows(request) => Box::pin(self.rows(&view, question.epoch, *request)).await,
+            Request::Rows(request) => Box::pin(self.keys().rows(&view, question.epoch, *request)).await,
             Request::Roots { partitions } => self.tell_roots(&view, from, &partitions),
             Request::Leaves { partition } => Box::pin(self.tell_leaves(&view, from, partition)).await,
             Request::PageOfLeaves { partition, leaves, after } => {
@@ -180,7 +179,7 @@ impl Node {
         let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
         // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
         // object is not among that, and must not count under the old rules.
-        let (view, is_serving) = (self.view(), self.is_serving());
+        let (view, is_serving) = (self.view(), self.cluster().is_serving());
         let outcome = |one| match one {
             Ok((partition, epoch, _)) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
             _ if !is_serving => Merged::Refused,
@@ -222,15 +221,9 @@ impl Node {
         let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
         let (node, wanted) = (self.clone(), WriteRequest { place, update, w, deadline_ms, may_repeat: true });
         worker::spawn("forwarded write", async move {
-            let ended = coordinator::ended(node.coordinate(wanted).await);
-            node.say(from, &Notice::Ended { job, ended });
+            let ended = coordinator::ended(node.keys().coordinate(wanted).await);
+            node.cluster().say(from, &Notice::Ended { job, ended });
         });
         Response::Received
-    }
-
-    pub(crate) fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
-        let store = &self.0.store;
-        let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
-        caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })
     }
 }

@@ -8,22 +8,22 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::Node;
 use crate::cluster::view::{View, now_ms};
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
+use crate::kv::mint::{Minted, Rule, Version};
 use ringfort_base::id::{NodeId, OpId, PartitionId};
-use ringfort_base::limits::{KEYED_OP_TTL, MEMORY_GRACE, OPERATION_BUDGET};
+use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::{checksum, rng, time};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::causal::{Context, token};
+use ringfort_proto::kv::causal::token;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::object::apply::{Outcome, Refusal};
-use ringfort_proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update, apply};
-use ringfort_store::partition::{Decision, Next, Pending};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
 
 /// Makes operation ids that nobody else makes: a random start and a count.
 pub struct OpIds {
@@ -106,13 +106,6 @@ pub struct Receipt {
     pub weak: bool,
 }
 
-/// A write under way.
-struct Begun {
-    pending: Option<Pending>,
-    context: Context,
-    stamp: Stamp,
-}
-
 /// One value of a read.
 #[derive(Debug, Clone)]
 pub struct Value {
@@ -132,7 +125,7 @@ pub struct KeyOwners {
     pub owners: Vec<NodeId>,
 }
 
-impl Node {
+impl Keys {
     /// Stores a value. Returns when it is on disk.
     ///
     /// # Errors
@@ -144,7 +137,7 @@ impl Node {
         action: Action,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let view = self.view_with(bucket).await?;
+        let view = self.0.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, &key);
         let owners = owners_of(&view, bucket, &place);
@@ -195,19 +188,20 @@ impl Node {
         let place = &wanted.place;
         let assignment = view.assignment(place.partition());
         let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
-        let me = self.who().node;
+        let me = self.me();
         let stored_here = self.is_alone(assignment);
         if stored_here {
-            let begun = self.begin(place, &wanted.update)?;
-            if let Some(pending) = begun.pending {
+            let Minted { version, pending } = self.mint(place, &wanted.update, Rule::Always)?;
+            let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
+            if let Some(pending) = pending {
                 pending.durable().await?;
             }
             // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
             if self.view().assignment(place.partition()).epoch == assignment.epoch {
-                return Ok(Done { context: begun.context, stamp: begun.stamp, acked_by: vec![me] });
+                return Ok(Done { context, stamp, acked_by: vec![me] });
             }
         }
-        let written = if !self.is_serving() || !assignment.is_owner(me, known.numbers) {
+        let written = if !self.0.cluster.is_serving() || !assignment.is_owner(me, known.numbers) {
             Box::pin(self.forward(&wanted)).await
         } else {
             if !wanted.may_repeat && !stored_here {
@@ -227,16 +221,19 @@ impl Node {
     pub(super) fn owns(&self, place: &IndexKey) -> bool {
         let view = self.view();
         let known = view.bucket(place.bucket());
-        known.is_some_and(|known| view.assignment(place.partition()).is_owner(self.who().node, known.numbers))
+        known.is_some_and(|known| view.assignment(place.partition()).is_owner(self.me(), known.numbers))
     }
 
     /// Whether this node is the only one that has to do with a partition.
     pub(super) fn is_alone(&self, assignment: &Assignment) -> bool {
-        let me = self.who().node;
-        assignment.next.is_none() && assignment.now.owners == [me] && assignment.now.is_synced(me) && self.is_serving()
+        let me = self.me();
+        assignment.next.is_none()
+            && assignment.now.owners == [me]
+            && assignment.now.is_synced(me)
+            && self.0.cluster.is_serving()
     }
 
-    /// What names exactly the live values of a key, for [`Node::put_unchanged`]; empty where there is none.
+    /// What names exactly the live values of a key, for [`Keys::put_unchanged`]; empty where there is none.
     #[must_use]
     pub fn state_of(value: Option<&Value>) -> String {
         let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
@@ -256,7 +253,7 @@ impl Node {
         state: String,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let options = match self.view_with(bucket).await?.named(bucket)?.definition.kind {
+        let options = match self.0.control.view_with(bucket).await?.named(bucket)?.definition.kind {
             Kind::Lww => {
                 if Self::state_of(self.get(bucket, &key, ReadOptions::default()).await?.as_ref()) != state {
                     return Err(Refusal::ConditionFailed.into());
@@ -300,29 +297,12 @@ impl Node {
         Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
     }
 
-    fn begin(&self, place: &IndexKey, update: &Update) -> Result<Begun, NodeError> {
-        let room = self.room_for(&update.action);
-        let (pending, answer) = self.0.store.update(place, |old, next| {
-            match (apply::apply(old, update, self.next_mint(next)), room) {
-                // Only now: a retry of what is stored already is answered also on a full disk.
-                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
-                (Outcome::Applied { object, context, stamp }, Ok(())) => {
-                    Decision::Store(Arc::new(object), Ok((context, stamp)))
-                }
-                (Outcome::Duplicate { context, stamp }, _) => Decision::Confirm(Ok((context, stamp))),
-                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
-            }
-        })?;
-        let (context, stamp) = answer?;
-        Ok(Begun { pending, context, stamp })
-    }
-
     /// Reads what enough owners hold durably of a key; `None` where there is no live value.
     ///
     /// # Errors
     /// [`NodeError`].
     pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
-        let view = self.view_with(bucket).await?;
+        let view = self.0.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, key);
         let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
@@ -352,32 +332,11 @@ impl Node {
         let place = IndexKey::new(bucket.id, key);
         Ok(KeyOwners { partition: place.partition(), owners: owners_of(&view, bucket, &place) })
     }
-
-    /// The next write of this life of the node.
-    pub(crate) fn next_mint(&self, next: Next) -> NewVersion {
-        let Next { counter, above } = next;
-        let behind_ms = self.0.cluster.alarms.behind_ms();
-        NewVersion { actor: self.0.store.actor(), counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
-    }
-
-    /// Deletions go on when there is no room for more.
-    pub(crate) fn room_for(&self, action: &Action) -> Result<(), NodeError> {
-        match action {
-            Action::Put { .. } => self.check_space(),
-            Action::Delete => Ok(()),
-        }
-    }
 }
 
 /// Those that keep a key.
 fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
     view.assignment(place.partition()).write_owners(bucket.numbers).collect()
-}
-
-/// Which operations are remembered now.
-pub(crate) fn memory() -> Memory {
-    let (now_ms, lived_ms) = time::steady_ms();
-    Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }
 }
 
 /// `?w=` and `?r=` may only raise.

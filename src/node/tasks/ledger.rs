@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::Node;
 use crate::error::NodeError;
 use crate::kv::list::Range;
+use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::view::RunView;
 use ringfort_base::codec::Blob;
@@ -46,10 +46,10 @@ struct Stretch {
     error: Option<NodeError>,
 }
 
-impl Node {
+impl TaskService {
     /// Where a row stands in its ledger, and whose it is where each node has its own.
     fn position(&self, task: &Task, row: &Row) -> (String, Option<String>) {
-        let me = self.who();
+        let me = &self.cluster.who;
         match task.definition.on {
             On::One => (format!("{:016x}", row.number), None),
             On::Each => (format!("{:016x}-{}-{}", row.ticks.first_ms, me.node, row.number), Some(me.name.clone())),
@@ -57,14 +57,13 @@ impl Node {
     }
 
     /// Copies the rows of the tasks that this node schedules.
-    pub(super) async fn keep_task_ledgers(&self) {
+    pub(super) async fn keep_ledgers(&self) {
         // By the id of the task, the number of the last row that is copied.
         let mut copied: BTreeMap<u64, u64> = BTreeMap::new();
         loop {
             tokio::time::sleep(COPY_EVERY).await;
             let before = std::mem::take(&mut copied);
-            for dispatcher in [&self.0.tasks.cluster, &self.0.tasks.local].into_iter().filter(|it| it.lead().is_some())
-            {
+            for dispatcher in [&self.shared, &self.local].into_iter().filter(|it| it.lead().is_some()) {
                 for (name, task) in &dispatcher.tasks().all {
                     let copied = copied.entry(task.id).or_insert(before.get(&task.id).copied().unwrap_or(0));
                     if let Err(error) = self.copy_rows(dispatcher, name, task, copied).await {
@@ -82,14 +81,14 @@ impl Node {
         task: &Task,
         copied: &mut u64,
     ) -> Result<(), NodeError> {
-        let (view, after) = (self.view(), *copied);
+        let (view, after) = (self.control.view(), *copied);
         let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
         for row in task.rows.settled().filter(|row| row.number > after) {
             let (position, node) = self.position(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
             let body = Blob(row.encode(node.as_deref()).into());
             let action = Action::Put { content_type: "application/octet-stream".to_owned(), body, ttl_ms: None };
-            Box::pin(self.put_internal(&view, bucket, &key, action)).await?;
+            Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
                 // Without the note: logs leave the site in bundles, and a program may answer anything.
@@ -108,12 +107,12 @@ impl Node {
     ///
     /// # Errors
     /// There is no such task, or a later page cannot be read.
-    pub async fn task_runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
+    pub async fn runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
         // The state first: a row leaves it only after it is in the bucket.
-        let task = self.known_task(name).await?;
+        let task = self.known(name).await?;
         // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
         // the latest runs until that date.
-        let horizon = format!("{:016x}", self.cluster_time_ms() + CLOCK_STEP_MS_MAX);
+        let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
         let ranges = match (task.definition.on, before) {
             (On::One, _) => vec![""..before.unwrap_or(END)],
             (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
@@ -140,11 +139,11 @@ impl Node {
             let (position, node) = self.position(task, row);
             rows.insert(position, RunView::of_row(row, node));
         }
-        if let Some(bucket) = self.state().buckets.get(BUCKET) {
+        if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
             let prefix = format!("{}/", task.id);
             let [lowest, after] = [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
             let range = Range { prefix: prefix.clone().into_bytes(), after, way: Way::Back };
-            match self.list_bucket(bucket.id, range, limit, Depth::Whole).await {
+            match self.keys.list_bucket(bucket.id, range, limit, Depth::Whole).await {
                 Ok((page, values)) => {
                     to.has_more = page.next.is_some() && page.keys.iter().all(|listed| *listed.key >= *lowest);
                     rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {

@@ -2,6 +2,7 @@
 //! without tasks and programs sets no timer and sends no message for it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -9,12 +10,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::error::NodeError;
+use crate::tasks::TaskService;
 use crate::update::download;
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::limits::{
     NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_REFUSED_PAUSE_MAX, TASK_RETRY_MS, TASK_STOP_WAIT,
 };
-use ringfort_net::call::Endpoint;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::schedule::tick_text;
@@ -24,49 +25,49 @@ use ringfort_proto::tasks::state::Tasks;
 /// Between two heartbeats of a node: three may get lost.
 const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
 
-impl Node {
+impl TaskService {
     /// Does the work for tasks until the node stops.
-    pub async fn keep_tasks(self) {
-        let (cluster, local) = (&self.0.tasks.cluster, &self.0.tasks.local);
+    pub async fn run(self: Arc<Self>) {
+        let (cluster, local) = (&self.shared, &self.local);
         let work = async {
             if !local.tasks().is_used() {
                 cluster.until(Tasks::is_used).await;
             }
-            while !self.knows_cluster_time() {
+            while !self.cluster.knows_time() {
                 sleep(TASK_POLL).await;
             }
             let poll = async {
                 loop {
-                    cluster.poll(self.cluster_time_ms()).await;
+                    cluster.poll(self.cluster.time_ms()).await;
                     sleep(TASK_POLL).await;
                 }
             };
-            Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_task_ledgers()) }).await;
+            Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_ledgers()) }).await;
         };
         tokio::select! {
             () = work => {}
-            () = self.drained() => {}
+            () = self.stopping.begun() => {}
         }
     }
 
     /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is cut off is made again elsewhere.
     pub async fn finish_calls(&self) {
-        self.0.tasks.waiters.close();
-        let _cut_off = timeout(TASK_STOP_WAIT, self.0.tasks.calls.write()).await;
+        self.waiters.close();
+        let _cut_off = timeout(TASK_STOP_WAIT, self.calls.write()).await;
     }
 
     /// The part that never waits for the control group.
-    async fn keep_runners(&self) {
+    async fn keep_runners(self: &Arc<Self>) {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
             self.follow_definitions().await;
-            self.0.tasks.local.poll(self.cluster_time_ms()).await;
+            self.local.poll(self.cluster.time_ms()).await;
             runners.retain(|_, runner| !runner.is_finished());
-            for tasks in [self.0.tasks.cluster.tasks(), self.0.tasks.local.tasks()] {
+            for tasks in [self.shared.tasks(), self.local.tasks()] {
                 for (name, _) in tasks.all.iter().filter(|(_, task)| task.definition.call.is_some()) {
                     runners
                         .entry(name.clone())
-                        .or_insert_with(|| worker::spawn("task", self.clone().run_task(name.clone())));
+                        .or_insert_with(|| worker::spawn("task", Arc::clone(self).run_task(name.clone())));
                 }
             }
             sleep(TASK_POLL).await;
@@ -74,16 +75,16 @@ impl Node {
     }
 
     fn called_definition(&self, name: &str) -> Option<Definition> {
-        let tasks = self.0.tasks.of(name).tasks();
+        let tasks = self.dispatcher_of(name).tasks();
         Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
     }
 
     /// Competes with the other nodes for the tries of a task, for as long as it has a `call`.
-    async fn run_task(self, name: String) {
+    async fn run_task(self: Arc<Self>, name: String) {
         let (mut pause, mut holder) = (Duration::ZERO, self.holder(None));
-        while !self.0.tasks.is_stopping() && self.called_definition(&name).is_some() {
+        while !self.is_stopping() && self.called_definition(&name).is_some() {
             // A drained node only looks now and then, so the others come first.
-            let (wait_ms, rest) = if self.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
+            let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
             let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {
                 sleep(rest).await;
                 continue;
@@ -103,7 +104,7 @@ impl Node {
             let run_is_over = |tasks: &Tasks| {
                 tasks.all.get(&name).and_then(|task| task.run.as_ref()).is_none_or(|run| run.tick_ms != lease.tick_ms)
             };
-            if timeout(pause, self.0.tasks.of(&name).until(run_is_over)).await.is_ok() {
+            if timeout(pause, self.dispatcher_of(&name).until(run_is_over)).await.is_ok() {
                 pause = Duration::ZERO;
             }
         }
@@ -113,7 +114,7 @@ impl Node {
     async fn keep_lease(&self, name: &str, fence: u64) {
         loop {
             sleep(BEAT).await;
-            if let Err(NodeError::Control(_)) = self.beat_task(name, fence).await {
+            if let Err(NodeError::Control(_)) = self.beat(name, fence).await {
                 // A report may be on its way, and the program may be about to answer.
                 return sleep(BEAT).await;
             }
@@ -121,7 +122,7 @@ impl Node {
     }
 
     async fn run_try(&self, name: &str, lease: Lease) -> Option<Outcome> {
-        let Ok(_calling) = self.0.tasks.calls.try_read() else {
+        let Ok(_calling) = self.calls.try_read() else {
             return self
                 .end_try(name, lease.fence, Outcome::Missed, "its machine stopped")
                 .await
@@ -129,7 +130,7 @@ impl Node {
                 .map(|()| Outcome::Missed);
         };
         // The definition is then at least as new as the try.
-        self.0.tasks.of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
+        self.dispatcher_of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
         let definition = self.called_definition(name)?;
         let called = timeout(Duration::from_millis(definition.limit_ms), self.call(name, &definition, lease)).await;
         let (outcome, note) = called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
@@ -143,24 +144,24 @@ impl Node {
 
     async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
         let connect = async {
-            let endpoint = Endpoint::new(definition.call.as_deref().unwrap_or_default(), &self.settings().may_call)?;
+            let endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
             let authorities = endpoint.is_tls.then(|| download::authorities(None)).transpose();
             let authorities = authorities.map_err(|_missing| "this machine has no list of certificate authorities")?;
             let stream = endpoint.connect(&authorities.unwrap_or_default()).await?;
             // This node may have stood still since it got the try.
-            self.beat_task(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
+            self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))
         };
         let (endpoint, stream) = match connect.await {
             Ok(connected) => connected,
             Err(reason) => {
-                return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.who().name));
+                return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.cluster.who.name));
             }
         };
         let tick = tick_text(lease.tick_ms);
         let key = match definition.on {
             On::One => format!("{name}/{tick}"),
-            On::Each => format!("{name}/{tick}/{}", self.who().node),
+            On::Each => format!("{name}/{tick}/{}", self.cluster.who.node),
         };
         let headers = [
             ("ringfort-tick", tick),

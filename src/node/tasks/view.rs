@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Node;
 use crate::error::NodeError;
+use crate::tasks::TaskService;
 use ringfort_base::time;
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{Row, Try};
@@ -165,12 +165,11 @@ impl TaskView {
     }
 }
 
-impl Node {
+impl TaskService {
     /// All tasks by name. Only operators see the query of a `call`.
     #[must_use]
-    pub fn task_views(&self, may_operate: bool) -> Vec<TaskView> {
-        let (cluster, local, now_ms) =
-            (self.0.tasks.cluster.tasks(), self.0.tasks.local.tasks(), self.cluster_time_ms());
+    pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
+        let (cluster, local, now_ms) = (self.shared.tasks(), self.local.tasks(), self.cluster.time_ms());
         cluster
             .all
             .iter()
@@ -180,16 +179,16 @@ impl Node {
 
     /// # Errors
     /// There is no such task.
-    pub async fn task_view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
-        Ok(TaskView::new(name, &self.known_task(name).await?, self.cluster_time_ms(), may_operate))
+    pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
+        Ok(TaskView::new(name, &self.known(name).await?, self.cluster.time_ms(), may_operate))
     }
 
     /// A task that is missing here may have been made at another node a moment ago.
-    pub(super) async fn known_task(&self, name: &str) -> Result<Task, NodeError> {
-        if !self.0.tasks.of(name).tasks().all.contains_key(name) {
-            let _no_leader = self.0.consensus.catch_up().await;
+    pub(super) async fn known(&self, name: &str) -> Result<Task, NodeError> {
+        if !self.dispatcher_of(name).tasks().all.contains_key(name) {
+            let _no_leader = self.control.group.catch_up().await;
         }
-        Ok(self.0.tasks.of(name).tasks().named(name)?.clone())
+        Ok(self.dispatcher_of(name).tasks().named(name)?.clone())
     }
 
     /// The programs that sent a heartbeat lately.
@@ -197,11 +196,11 @@ impl Node {
     /// # Errors
     /// The control group has no leader.
     pub async fn programs(&self) -> Result<Vec<ProgramView>, NodeError> {
-        let tasks = self.0.tasks.cluster.tasks();
+        let tasks = self.shared.tasks();
         if !tasks.is_used() {
             return Ok(Vec::new());
         }
-        let response = self.ask_scheduler(&self.0.tasks.cluster, TaskRequest::Programs).await?;
+        let response = self.ask_scheduler(&self.shared, TaskRequest::Programs).await?;
         let TaskResponse::Programs(programs) = response else { return Err(super::no_scheduler()) };
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),

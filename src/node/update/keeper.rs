@@ -58,7 +58,7 @@ fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration 
 impl Node {
     /// Does this machine's part of updates until the node stops.
     pub async fn keep_updates(self) {
-        let (data, began_ms, mut moved) = (self.0.data_dir.clone(), time::wall_ms(), self.moved());
+        let (data, began_ms, mut moved) = (self.0.data_dir.clone(), time::wall_ms(), self.control().moved());
         let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
         while !self.is_draining() {
@@ -90,7 +90,7 @@ impl Node {
             on_probation: slots.trial.is_some(),
             has_release: is_there || rollout.release == installed(),
             refused: refused.map(|refused| refused.reason.as_str()),
-            is_well: self.is_serving() && self.has_met() && self.misses().is_empty(),
+            is_well: self.cluster().is_serving() && self.has_met() && self.misses().is_empty(),
             others_are_well: self.others_are_well(),
         };
         match rollout.next_action(me, &state.members, local) {
@@ -152,19 +152,19 @@ impl Node {
     async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
         let me = Caller { name: self.who().name.as_str().into(), ..Caller::local() };
         let command = UpdateCommand::Report { node: self.who().node, of_ms: rollout.begun_ms, progress };
-        self.order(&me, Command::Update(command)).await.map(|_applied| ())
+        self.control().order(&me, Command::Update(command)).await.map(|_applied| ())
     }
 
     /// The way back closes by itself; the first machine sees to it.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_over =
-            age(rollout.begun_ms, self.time_to_remove(), time::wall_ms(), self.0.started.elapsed()) > ROLLBACK_OPEN;
+        let is_over = age(rollout.begun_ms, self.time_to_remove(), time::wall_ms(), self.0.cluster.started.elapsed())
+            > ROLLBACK_OPEN;
         let state = self.state();
         let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         let is_first = there.next().is_some_and(|(node, _)| *node == self.who().node);
         if is_over && is_first && rollout.stage != Stage::Finished {
             let me = Caller { name: self.who().name.as_str().into(), ..Caller::local() };
-            self.order(&me, Command::Update(UpdateCommand::Finish)).await?;
+            self.control().order(&me, Command::Update(UpdateCommand::Finish)).await?;
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl Node {
             return Ok(None);
         }
         let fresh = Claim::new(&access::random()?);
-        let mut claim = self.0.doorman.claim.lock();
+        let mut claim = self.0.sign_ins.claim.lock();
         Ok(Some(claim.get_or_insert(fresh).code.clone()))
     }
 
@@ -74,13 +74,13 @@ impl Node {
     }
 
     pub(super) fn fits_claim(&self, code: &str) -> bool {
-        let claim = self.0.doorman.claim.lock();
+        let claim = self.0.sign_ins.claim.lock();
         self.is_unclaimed() && claim.as_ref().is_some_and(|claim| claim.fits(code))
     }
 
     /// There is a user: the code is no longer good, also not when all users are removed again.
     pub(crate) fn close_claim(&self) {
-        *self.0.doorman.claim.lock() = None;
+        *self.0.sign_ins.claim.lock() = None;
     }
 }
 

@@ -139,7 +139,7 @@ fn network(from: Option<IpAddr>) -> [u8; 17] {
 impl Node {
     /// Takes an attempt to get in, unless this account from this address, or this address, has to wait.
     pub(super) fn attempt(&self, account: &str, from: Option<IpAddr>) -> Result<Attempt, SignInError> {
-        self.0.doorman.guard().begin(account, from, self.steady_ms())
+        self.0.sign_ins.guard().begin(account, from, self.steady_ms())
     }
 
     /// Counts a failure and tells the audit of it, now or within a minute.
@@ -151,18 +151,18 @@ impl Node {
             name if self.state().users.contains_key(name) => format!("as `{name}`"),
             _unknown => "as nobody of this cluster".to_owned(),
         };
-        self.0.doorman.guard().count((how, from));
+        self.0.sign_ins.guard().count((how, from));
         self.audit_failures().await;
     }
 
     /// Tells the audit of failures that wait for it. What it does not take, or where nobody waits for it to the end, is
     /// told again in a minute.
     pub(crate) async fn audit_failures(&self) {
-        let lines = self.0.doorman.guard().tell(self.steady_ms());
+        let lines = self.0.sign_ins.guard().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);
-            match self.order_in_words(&Caller::anonymous(from), what, Command::Note).await {
-                Ok(_noted) => self.0.doorman.guard().told(failed.as_ref(), count),
+            match self.control().order_in_words(&Caller::anonymous(from), what, Command::Note).await {
+                Ok(_noted) => self.0.sign_ins.guard().told(failed.as_ref(), count),
                 Err(error) => tracing::warn!(%error, "the audit could not be told of failed sign-ins"),
             }
         }
@@ -170,7 +170,7 @@ impl Node {
 
     /// Milliseconds of the monotonic clock.
     fn steady_ms(&self) -> u64 {
-        time::millis(time::mono().saturating_duration_since(self.0.started))
+        time::millis(time::mono().saturating_duration_since(self.0.cluster.started))
     }
 }
 

@@ -56,7 +56,7 @@ impl Node {
     /// # Errors
     /// [`NodeError::NotFound`], or [`Refused::Full`] where too many wait to be used.
     pub async fn make_link(&self, caller: &Caller, user: &str, ttl: Duration) -> Result<SignInLink, NodeError> {
-        self.0.consensus.catch_up().await?;
+        self.0.control.group.catch_up().await?;
         let state = self.state();
         let known = state.users.get(user).ok_or_else(|| NodeError::NotFound { what: "user", name: user.to_owned() })?;
         let link = Link {
@@ -70,7 +70,7 @@ impl Node {
         let code = codec::base64url(&access::random()?);
         self.drop_invalid_links();
         {
-            let mut links = self.0.doorman.links.lock();
+            let mut links = self.0.sign_ins.links.lock();
             if links.0.len() >= SIGN_IN_LINKS_MAX {
                 let full = Refused::Full { what: "sign-in links waiting to be used", max: SIGN_IN_LINKS_MAX };
                 return Err(NodeError::Control(full));
@@ -78,13 +78,13 @@ impl Node {
             links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
         }
         let what = format!("makes a one-time sign-in link for user `{user}`");
-        self.order_in_words(caller, what, Command::NoteAccess).await?;
+        self.control().order_in_words(caller, what, Command::NoteAccess).await?;
         let expires_ms = time::wall_ms().saturating_add(time::millis(ttl));
         Ok(SignInLink { code: Redacted::new(code), expires_ms })
     }
 
     pub(crate) fn drop_invalid_links(&self) {
-        let mut links = self.0.doorman.links.lock();
+        let mut links = self.0.sign_ins.links.lock();
         let state = self.state();
         links.0.retain(|_, link| link.is_valid(&state));
     }
@@ -92,12 +92,12 @@ impl Node {
     /// Uses up a link, and returns it if it is still valid.
     pub(super) async fn take_link(&self, code: &str) -> Result<Option<Link>, NodeError> {
         let hash = checksum::sha256(&[code.as_bytes()]);
-        if !self.0.doorman.links.lock().0.contains_key(&hash) {
+        if !self.0.sign_ins.links.lock().0.contains_key(&hash) {
             return Ok(None);
         }
         // Another node may have removed the user or the maker a moment ago.
-        self.0.consensus.catch_up().await?;
-        let link = self.0.doorman.links.lock().0.remove(&hash);
+        self.0.control.group.catch_up().await?;
+        let link = self.0.sign_ins.links.lock().0.remove(&hash);
         Ok(link.filter(|link| link.is_valid(&self.state())))
     }
 }

@@ -39,7 +39,7 @@ pub(super) async fn begin(node: &Node, view: &View, partition: PartitionId, floo
 
 /// Everything that is here of a partition's buckets, whole or damaged.
 fn places_in(node: &Node, partition: PartitionId, buckets: &BTreeSet<BucketId>) -> Result<Vec<IndexKey>, NodeError> {
-    node.wait_for_all_of_it()?;
+    node.keys().wait_for_all_of_it()?;
     let mut places = Vec::new();
     node.0.store.scan_raw(partition, &mut |place, _| {
         places.extend(IndexKey::parse(place).filter(|place| buckets.contains(&place.bucket())));

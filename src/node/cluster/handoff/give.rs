@@ -51,7 +51,7 @@ impl Node {
         let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
         let node = self.clone();
         let page = worker::block("reading a page of a partition", move || {
-            node.wait_for_all_of_it()?;
+            node.keys().wait_for_all_of_it()?;
             if whole { node.objects(&walk) } else { node.digests(&walk) }
         });
         page.await.unwrap_or(Response::Refused(Why::NotYet))

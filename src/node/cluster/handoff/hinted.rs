@@ -56,7 +56,7 @@ pub(super) async fn run(node: Node, to: NodeId) {
     let waits = !left.is_empty();
     for left in left {
         match left {
-            Left::Key(place) => node.missed(to, &place),
+            Left::Key(place) => node.cluster().missed(to, &place),
             Left::Whole(partition) => hints.miss_all(to, partition),
         }
     }
@@ -99,8 +99,8 @@ pub(crate) async fn send_key(node: &Node, to: NodeId, place: &IndexKey) -> (Deli
     let sealed = Sealed::of(place, &object);
     let bytes = sealed.len() as u64;
     let request = Request::Merge { place: WireKey::from(place), object: sealed, round: 0 };
-    let body = node.question_at(&view, place.partition(), floor, time::millis(ANSWER_BUDGET), request);
-    let told = match node.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await {
+    let body = node.cluster().question_at(&view, place.partition(), floor, time::millis(ANSWER_BUDGET), request);
+    let told = match node.cluster().ask(to, Lane::Bulk, body, ANSWER_BUDGET).await {
         Ok(ResponseFrame { response: Response::Held { .. }, .. }) if all_of_it => Delivery::All,
         Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
             store.raise_floor(place.partition(), floor);
@@ -119,7 +119,7 @@ async fn compare(node: &Node, to: NodeId, partition: PartitionId) -> Delivery {
     loop {
         let (reader, from) = (node.clone(), after.clone());
         let page = worker::block("comparing a partition", move || {
-            reader.wait_for_all_of_it()?;
+            reader.keys().wait_for_all_of_it()?;
             let mut page = Vec::new();
             reader.0.store.scan_partition(partition, from.as_ref(), &mut |place, object| {
                 page.push((place.clone(), object.fingerprint()));
@@ -146,8 +146,8 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
     let (mut all, mut after) = (BTreeMap::new(), None);
     loop {
         let request = Request::PageOfDigests { partition, after: after.as_ref().map(WireKey::from) };
-        let body = node.question(&node.view(), partition, time::millis(ANSWER_BUDGET), request);
-        match node.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.response {
+        let body = node.keys().question(&node.view(), partition, time::millis(ANSWER_BUDGET), request);
+        match node.cluster().ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.response {
             Response::Digests { digests, more } => {
                 after = digests.last().and_then(|(place, _)| place.get());
                 all.extend(digests.into_iter().filter_map(|(place, digest)| Some((place.get()?, digest))));

@@ -109,7 +109,7 @@ impl Transfer {
         here: Here,
         mut until: watch::Receiver<()>,
     ) -> Here {
-        let (me, from) = (self.node.who().node, self.node.nearest(sources.from()));
+        let (me, from) = (self.node.who().node, self.node.cluster().nearest(sources.from()));
         let is_source = self.view.assignment(self.partition).now.is_synced(me);
         let mut pull = Pull::new(me, from, if is_source { Here::All } else { here });
         let (mut turn, mut paused) = (None, turns.paused.subscribe());
@@ -207,7 +207,7 @@ impl Transfer {
     }
 
     fn count(&self, bytes: u64) {
-        self.node.0.cluster.handed_off.fetch_add(bytes, Ordering::Relaxed);
+        self.node.0.upkeep.handed_off.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
@@ -233,11 +233,11 @@ impl Transfer {
 
     /// None at once where nothing came back from it a moment ago: each partition would wait for it anew.
     async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
-        if self.node.is_silent(from) {
+        if self.node.cluster().is_silent(from) {
             return None;
         }
-        let body = self.node.question(&self.view, self.partition, PAGE_MS, request);
-        let answer = self.node.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
+        let body = self.node.keys().question(&self.view, self.partition, PAGE_MS, request);
+        let answer = self.node.cluster().ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
         // Before anything is minted on what is not here any more.
         self.node.0.store.raise_purged(self.partition, answer.purged);
         Some(answer)

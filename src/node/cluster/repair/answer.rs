@@ -81,7 +81,7 @@ impl Node {
     pub(super) async fn tree_of(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Tree> {
         let (walk, node) = (self.walk(view, other, partition, None)?, self.clone());
         let tree = worker::block("making a partition's tree", move || {
-            node.wait_for_all_of_it()?;
+            node.keys().wait_for_all_of_it()?;
             let mut tree = Tree::default();
             walk.visit(&node, &mut |place, object| {
                 tree.add(place.as_bytes(), object.fingerprint());
@@ -104,7 +104,7 @@ impl Node {
     ) -> Option<Page> {
         let (walk, node) = (self.walk(view, other, partition, after)?, self.clone());
         let page = worker::block("reading a page of a partition's leaves", move || -> Result<Page, NodeError> {
-            node.wait_for_all_of_it()?;
+            node.keys().wait_for_all_of_it()?;
             let (mut digests, mut last): (Vec<(IndexKey, u64)>, _) = (Vec::new(), None);
             walk.visit(&node, &mut |place, object| {
                 let is_behind = until.as_ref().is_some_and(|end| end.as_ref().is_some_and(|end| place > end));

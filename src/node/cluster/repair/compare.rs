@@ -86,9 +86,10 @@ impl Comparing {
     }
 
     async fn ask(&self, request: Request) -> Option<Response> {
-        let body = self.node.question(&self.view, self.partition, ANSWER_MS, request);
+        let body = self.node.keys().question(&self.view, self.partition, ANSWER_MS, request);
         for _ in 0..TRIES {
-            let answer = self.node.ask(self.other, Lane::Bulk, body.clone(), Duration::from_millis(ANSWER_MS)).await;
+            let answer =
+                self.node.cluster().ask(self.other, Lane::Bulk, body.clone(), Duration::from_millis(ANSWER_MS)).await;
             match answer {
                 Ok(answer) => return Some(answer.response),
                 Err(NotAnswered::Silent) => {}
@@ -155,7 +156,7 @@ impl Comparing {
 
     /// Merges what the other one holds; how many of these places are something else now.
     async fn bring(&self, places: &[IndexKey]) -> Option<usize> {
-        let counts = &self.node.0.cluster.repair.counts;
+        let counts = &self.node.0.upkeep.repair.counts;
         let here = |place: &IndexKey| self.node.0.store.newest(place).ok().flatten().map(|here| here.fingerprint());
         // Nobody ends it but the node's own end.
         let (_goes_on, until) = watch::channel(());
@@ -173,7 +174,7 @@ impl Comparing {
 
     /// Has the other one merge what is here and not there.
     async fn send(&self, places: &[(IndexKey, Option<u64>)]) -> Option<usize> {
-        let (node, counts) = (&self.node, &self.node.0.cluster.repair.counts);
+        let (node, counts) = (&self.node, &self.node.0.upkeep.repair.counts);
         let here = |place: &IndexKey| node.0.store.newest(place).ok().flatten().map(|here| here.fingerprint());
         let differing: Vec<_> =
             places.iter().filter(|(place, theirs)| here(place) != *theirs).map(|(place, _)| place).collect();

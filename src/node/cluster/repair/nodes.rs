@@ -114,7 +114,7 @@ impl Node {
     }
 
     fn digests_of_control(&self, view: &View) -> (u64, u64) {
-        let mut digested = self.0.cluster.repair.digested.lock();
+        let mut digested = self.0.upkeep.repair.digested.lock();
         if let Some(known) = digested.as_ref().filter(|known| Arc::ptr_eq(&known.state, &view.state)) {
             return (known.control, known.layout);
         }
@@ -126,7 +126,7 @@ impl Node {
     /// Seconds until nothing differs between this node and the other owners; none where nothing does, or one of those is not
     /// there.
     pub(super) fn heals_s(&self) -> Option<u64> {
-        let (repair, now) = (&self.0.cluster.repair, now_ms());
+        let (repair, now) = (&self.0.upkeep.repair, now_ms());
         let differing: Vec<(PartitionId, NodeId, u64)> = repair
             .ledger
             .lock()
@@ -172,7 +172,7 @@ impl Node {
                 digests: mine,
             });
         }
-        let sight = self.sight();
+        let sight = self.cluster().sight();
         let seen = sight.get(&id)?;
         let news = seen.news.as_ref()?;
         Some(NodeDigests {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::repair::count;
 use crate::error::NodeError;
-use crate::kv::requests::memory;
+use crate::kv::mint::memory;
 use crate::{Node, worker};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{
@@ -122,7 +122,7 @@ impl LastChanges {
         if self.failed.get(&partition).is_some_and(|at| now.saturating_duration_since(*at) < SURVEY_FAILED) {
             return false;
         }
-        let surveys = node.0.cluster.repair.surveys.lock();
+        let surveys = node.0.upkeep.repair.surveys.lock();
         let Some(survey) = surveys.get(&partition) else { return true };
         if survey.as_of >= changed {
             self.current.insert(partition, now);
@@ -152,8 +152,8 @@ impl Node {
     }
 
     async fn survey_if_due(&self, seen: &mut LastChanges, partition: PartitionId) {
-        let repair = &self.0.cluster.repair;
-        if !self.is_serving() || !self.may_give(&self.view(), partition) {
+        let repair = &self.0.upkeep.repair;
+        if !self.cluster().is_serving() || !self.may_give(&self.view(), partition) {
             repair.surveys.lock().remove(&partition);
             return;
         }
@@ -183,7 +183,7 @@ impl Node {
         loop {
             let (began, node) = (time::mono(), self.clone());
             let page = worker::block("looking through a partition", move || {
-                node.wait_for_all_of_it()?;
+                node.keys().wait_for_all_of_it()?;
                 let (mut bytes, mut last, time) = (0, None, node.time_to_remove());
                 node.0.store.scan_partition(partition, after.as_ref(), &mut |place, object| {
                     bytes += survey.add(place, &object, time);
@@ -196,7 +196,7 @@ impl Node {
                 Ok((survey, bytes, last))
             });
             let (so_far, bytes, last) = page.await?;
-            self.0.cluster.repair.counts.surveyed_bytes.fetch_add(bytes, std::sync::atomic::Ordering::Relaxed);
+            self.0.upkeep.repair.counts.surveyed_bytes.fetch_add(bytes, std::sync::atomic::Ordering::Relaxed);
             let pace = if self.state().layout.nodes.len() > 1 {
                 SURVEY_BYTES_PER_SECOND
             } else {

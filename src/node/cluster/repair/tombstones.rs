@@ -12,7 +12,7 @@ use crate::cluster::handoff::give::Walk;
 use crate::cluster::repair::count;
 use crate::cluster::view::{Lane, View, Waiting, now_ms};
 use crate::error::NodeError;
-use crate::kv::requests::memory;
+use crate::kv::mint::memory;
 use crate::{Node, worker};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK, TOMBSTONES_AT_ONCE};
@@ -57,7 +57,7 @@ impl Node {
     }
 
     fn has_tombstones(&self, partition: PartitionId, now: u64) -> bool {
-        let surveys = self.0.cluster.repair.surveys.lock();
+        let surveys = self.0.upkeep.repair.surveys.lock();
         surveys.get(&partition).and_then(|survey| survey.tombstones_from_ms).is_some_and(|from| from <= now)
     }
 
@@ -67,7 +67,7 @@ impl Node {
         let assignment = view.assignment(partition);
         let adopted = self.0.cluster.marks.read(|marks| marks.adopted);
         let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
-        self.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
+        self.cluster().is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
     }
 
     /// Lets some tombstones of a partition go, where this node is the one to begin and everybody is there.
@@ -149,8 +149,8 @@ impl Node {
     }
 
     fn ask_about(&self, view: &View, partition: PartitionId, to: NodeId, request: Request) -> Waiting<PurgeAnswer> {
-        let body = self.question(view, partition, purge::ANSWER_MS, request);
-        let answer = self.ask(to, Lane::Bulk, body, Duration::from_millis(purge::ANSWER_MS));
+        let body = self.keys().question(view, partition, purge::ANSWER_MS, request);
+        let answer = self.cluster().ask(to, Lane::Bulk, body, Duration::from_millis(purge::ANSWER_MS));
         let node = self.clone();
         Box::pin(async move {
             let Ok(answer) = answer.await else { return PurgeAnswer::Silent };
@@ -186,7 +186,7 @@ impl Node {
         let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
         let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
         worker::block("looking for tombstones", move || {
-            node.wait_for_all_of_it()?;
+            node.keys().wait_for_all_of_it()?;
             let (mut tombstones, mut highest) = (Vec::new(), None);
             let time = node.time_to_remove();
             walk.visit(&node, &mut |place, object| {
@@ -290,7 +290,7 @@ impl Node {
         for (place, print) in tombstones {
             pendings.extend(self.remove_one(place, *print).await?);
         }
-        count(&self.0.cluster.repair.counts.purged, pendings.len());
+        count(&self.0.upkeep.repair.counts.purged, pendings.len());
         for pending in pendings {
             pending.durable().await?;
         }

@@ -85,7 +85,7 @@ impl Node {
         let partitions = self.partitions_compared();
         let others = partitions.iter().flat_map(|partition| &partition.others);
         let differing: Vec<u64> = others.filter_map(|other| other.differs_s).collect();
-        let repair = &self.0.cluster.repair;
+        let repair = &self.0.upkeep.repair;
         let counts = &repair.counts;
         // Let go of before the rest is looked at: that takes it as well.
         let healed_ms = repair.ledger.lock().healed_ms();
@@ -114,7 +114,7 @@ impl Node {
     /// 64 MiB also where it is nearly empty, so it does not tell.
     pub(crate) fn surveyed_bytes(&self) -> Option<u64> {
         let (view, me) = (self.view(), self.who().node);
-        let surveys = self.0.cluster.repair.surveys.lock();
+        let surveys = self.0.upkeep.repair.surveys.lock();
         let mut mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         mine.try_fold(0, |bytes, (id, _)| Some(bytes + surveys.get(&id)?.bytes))
     }
@@ -122,7 +122,7 @@ impl Node {
     /// What each bucket holds in some of this node's partitions, as they were looked through last, and in how many of them.
     pub(crate) fn sizes_here(&self, partitions: Partitions) -> (BTreeMap<BucketId, BucketSize>, usize) {
         let (mut sizes, mut counted) = (BTreeMap::<BucketId, BucketSize>::new(), 0);
-        let surveys = self.0.cluster.repair.surveys.lock();
+        let surveys = self.0.upkeep.repair.surveys.lock();
         for survey in partitions.iter().filter_map(|partition| surveys.get(&partition)) {
             counted += 1;
             survey.sizes().for_each(|(bucket, size)| sizes.entry(bucket).or_default().add(size));
@@ -132,11 +132,11 @@ impl Node {
 
     /// How many partitions were looked through.
     pub(crate) fn surveyed(&self) -> usize {
-        self.0.cluster.repair.surveys.lock().len()
+        self.0.upkeep.repair.surveys.lock().len()
     }
 
     pub(super) fn digest_of_all(&self, partitions: &[PartitionConvergence]) -> Option<u64> {
-        let surveys = self.0.cluster.repair.surveys.lock();
+        let surveys = self.0.upkeep.repair.surveys.lock();
         partitions
             .iter()
             .try_fold(0_u64, |sum, partition| Some(sum.wrapping_add(surveys.get(&partition.id)?.sum_of(|_| true))))
@@ -144,7 +144,7 @@ impl Node {
 
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
         let (view, me, now) = (self.view(), self.who().node, now_ms());
-        let repair = &self.0.cluster.repair;
+        let repair = &self.0.upkeep.repair;
         let standings: Vec<_> =
             repair.ledger.lock().standings().map(|(partition, other, at)| (partition, other, *at)).collect();
         let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);

@@ -7,7 +7,7 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 impl Node {
     /// The local control socket could not be made; this node goes on without it.
     pub fn note_no_socket(&self, why: String) {
-        let _first_word_counts = self.0.cluster.alarms.no_socket.set(why);
+        let _first_word_counts = self.0.upkeep.alarms.no_socket.set(why);
     }
 
     pub(super) fn config_refused(&self) -> Option<Finding> {
@@ -15,7 +15,7 @@ impl Node {
     }
 
     fn no_socket(&self) -> Option<Finding> {
-        let why = self.0.cluster.alarms.no_socket.get()?;
+        let why = self.0.upkeep.alarms.no_socket.get()?;
         let cause = format!(
             "It has no local control socket ({why}): on that machine the command `ringfort` works only with `--url` and a \
              token. All else goes on."

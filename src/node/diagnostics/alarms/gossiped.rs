@@ -16,14 +16,14 @@ pub(super) type FirstReported = BTreeMap<Key, u64>;
 impl Node {
     /// What is wrong with this node by its own word, as of the last look.
     pub(crate) fn codes(&self) -> CodeSet {
-        let alarms = self.0.cluster.alarms.board.lock().alarms();
+        let alarms = self.0.upkeep.alarms.board.lock().alarms();
         alarms.into_iter().filter(|alarm| alarm.subject == self.me()).map(|alarm| alarm.code).collect()
     }
 
     /// What those that are there said last of themselves.
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
-        let (state, sight, now_ms) = (self.state(), self.sight(), time::wall_ms());
-        let mut heard = self.0.cluster.alarms.heard.lock();
+        let (state, sight, now_ms) = (self.state(), self.cluster().sight(), time::wall_ms());
+        let mut heard = self.0.upkeep.alarms.heard.lock();
         let before = std::mem::take(&mut *heard);
         let mut told = Vec::new();
         for (node, codes) in sight.iter().filter_map(|(node, seen)| Some((*node, said(seen)?))) {

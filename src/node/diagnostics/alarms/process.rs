@@ -43,7 +43,7 @@ impl Node {
 
     fn lacks_threads(&self) -> Option<Finding> {
         let ThreadLimit { limit, refused } = procfs::thread_limit()?;
-        if !self.0.cluster.alarms.refused_threads.lock().look(time::steady_ms().0, refused) {
+        if !self.0.upkeep.alarms.refused_threads.lock().look(time::steady_ms().0, refused) {
             return None;
         }
         let cause = format!(
@@ -57,7 +57,7 @@ impl Node {
 
     fn lacks_memory(&self) -> Option<Finding> {
         let Paging { faults, swapped } = procfs::paging()?;
-        let per_s = self.0.cluster.alarms.faults.lock().look(time::steady_ms().0, faults);
+        let per_s = self.0.upkeep.alarms.faults.lock().look(time::steady_ms().0, faults);
         if per_s < FAULTS_PER_S {
             return None;
         }
@@ -72,7 +72,7 @@ impl Node {
     }
 
     fn lacks_its_backup(&self) -> Option<Finding> {
-        let (dir, why) = self.lacks_backup()?;
+        let (dir, why) = self.backups().overdue()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let to_do = "Mend that; it tries again every minute. Until then `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, self.me(), cause, to_do))
@@ -82,7 +82,7 @@ impl Node {
         let (state, me) = (self.state(), self.who().node);
         let (node, closed) = state
             .unfinished_restores()
-            .filter(|restore| self.0.backups.attempts.is_interrupted(restore, me, &self.sight()))
+            .filter(|restore| self.backups().is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore.closed)))
             // The others hear of this node's own only through this alarm.
             .min_by_key(|(node, _)| *node != me)?;
@@ -121,7 +121,7 @@ impl Node {
     }
 
     fn lacks_processor(&self) -> Option<Finding> {
-        let alarms = &self.0.cluster.alarms;
+        let alarms = &self.0.upkeep.alarms;
         let limited = procfs::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
             (percent, alarms.held_back.lock().look(time::steady_ms().0, held_back_ms))
         });

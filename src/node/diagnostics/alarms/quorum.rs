@@ -15,12 +15,12 @@ use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 
 impl Node {
     pub(super) fn of_quorums(&self, state: &State) -> Vec<Finding> {
-        let voters = self.0.consensus.voters().into_iter().collect();
+        let voters = self.0.control.group.voters().into_iter().collect();
         let mut found = of_voters(state, &voters, &self.live());
         found.extend(of_owners(state, &self.reached()));
         // A node that starts has not heard all of the others yet: they may be on their way.
         let now_ms = now_ms();
-        if self.sight().values().any(|seen| seen.is_awaited(now_ms)) {
+        if self.cluster().sight().values().any(|seen| seen.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }
         found

@@ -77,7 +77,7 @@ impl Node {
             figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
             before = now;
             let (node, dir, kept) = (self.who().node, self.blackbox_dir().join(FIGURES_DIR), book.take());
-            let look = Look { stamp: Stamp(self.stamp()), figures };
+            let look = Look { stamp: Stamp(self.cluster().stamp()), figures };
             let written = worker::block(WRITING, move || {
                 write(kept, dir, node, look).map_err(|source| NodeError::Io { doing: WRITING, source })
             });
@@ -107,8 +107,8 @@ impl Node {
         figures.extend([
             (Figure::Load, f64::from(self.figures().load)),
             (Figure::Overlay, self.0.store.overlay_bytes() as f64),
-            (Figure::Inside, self.inside_now() as f64),
-            (Figure::Lanes, self.waiting_for_others() as f64),
+            (Figure::Inside, self.permits().inside_now() as f64),
+            (Figure::Lanes, self.cluster().waiting_for_others() as f64),
             (Figure::Tasks, worker::running() as f64),
         ]);
         figures

@@ -182,7 +182,7 @@ impl Node {
     /// What was seen last around a node, at once; it is looked for again where that is old. For pages that somebody watches.
     pub fn around_lately(&self, node: NodeId) -> Arc<Around> {
         let state = self.state();
-        let mut watched = self.0.lasts.0.lock();
+        let mut watched = self.0.last_minutes.0.lock();
         watched.retain(|node, _| state.members.contains_key(node));
         if !state.members.contains_key(&node) {
             return Arc::default();
@@ -206,7 +206,7 @@ impl Node {
             Some(why) => Around { boxes: BoxesView::default(), last: self.last_of(node, why).await },
         };
         self.0
-            .lasts
+            .last_minutes
             .0
             .lock()
             .insert(node, Cached { at: Some(time::mono()), around: Arc::new(around), is_asked: false });

@@ -64,7 +64,8 @@ impl Node {
 
     /// `what`: a verb, then `diagnostics bundle`.
     pub(in crate::diagnostics) async fn note_bundle(&self, caller: &Caller, what: String) {
-        let noted = tokio::time::timeout(PATIENCE, self.order_in_words(caller, what.clone(), Command::Note)).await;
+        let noted =
+            tokio::time::timeout(PATIENCE, self.control().order_in_words(caller, what.clone(), Command::Note)).await;
         if matches!(noted, Ok(Ok(_))) {
             return;
         }

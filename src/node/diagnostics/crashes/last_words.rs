@@ -37,7 +37,7 @@ pub fn last_words(reason: &str) {
     let said = thread::Builder::new().name("last-words".to_owned()).spawn(move || {
         let (word, blackbox_peers) = (Notice::LastWords { reason }, node.blackbox_peers());
         let is_heard = !blackbox_peers.is_empty();
-        blackbox_peers.into_iter().for_each(|peer| node.say(peer, &word));
+        blackbox_peers.into_iter().for_each(|peer| node.cluster().say(peer, &word));
         if is_heard {
             // What was said is written by the runtime meanwhile.
             thread::park();

@@ -20,7 +20,7 @@ impl Node {
                 return;
             }
         };
-        let mut health = self.0.health.write();
+        let mut health = self.0.disk.health.write();
         if taken != health.taken {
             tracing::error!(?taken, "whether the files of this node are there changed");
             health.taken = taken;
@@ -33,7 +33,7 @@ impl Node {
 
     /// A file that is gone while the directories are there.
     pub(crate) fn file_taken(&self) -> Option<Finding> {
-        let health = self.health();
+        let health = self.disk().health();
         if health.gone.is_some() {
             return None;
         }

@@ -53,11 +53,11 @@ pub enum Connect {
 impl Node {
     /// Blocks.
     pub(super) fn peers_inside(&self) -> Vec<PeerView> {
-        let (reach, callers) = (&self.0.cluster.reach, LazyCell::new(half_open::callers));
+        let (reach, callers) = (&self.0.upkeep.reach, LazyCell::new(half_open::callers));
         let calls = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| callers.contains(&at.ip()));
         let others = self.members().into_iter().filter(|member| member.id != self.who().node);
         let views = others.map(|member| {
-            let (pings, trouble) = (self.pings(member.id), reach.trouble(member.id));
+            let (pings, trouble) = (self.cluster().pings(member.id), reach.trouble(member.id));
             let connect = trouble.as_ref().map(|trouble| match trouble.kind {
                 Kind::Refused => Connect::Refused,
                 Kind::Mute => Connect::Mute,
@@ -70,7 +70,7 @@ impl Node {
                 node: member.id.0,
                 name: member.name,
                 state: member.state.to_owned(),
-                round_trip_ms: self.round_trip(member.id).filter(|_| connect.is_none()).map(time::millis),
+                round_trip_ms: self.cluster().round_trip(member.id).filter(|_| connect.is_none()).map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,
                 breaks: reach.breaks(member.id),

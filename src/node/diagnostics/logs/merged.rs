@@ -111,25 +111,13 @@ impl Node {
         if let Err(error) = logs.keep(&self.blackbox_dir().join(logs::LOG_DIR), self.who().node) {
             tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
         }
-        let _already_kept = self.0.logs.set(logs.clone());
+        let _already_kept = self.0.cluster.logs.set(logs.clone());
     }
 
     /// The log of this process; none in tools and tests that keep none.
     #[must_use]
     pub fn logs(&self) -> Option<&Logs> {
-        self.0.logs.get()
-    }
-
-    /// A stamp for what this node says to another one now.
-    pub(crate) fn stamp(&self) -> u64 {
-        self.logs().map_or(0, |logs| logs.stamp().0)
-    }
-
-    /// Another node said something then: what is logged here from now on is later.
-    pub(crate) fn hear_stamp(&self, stamp: u64) {
-        if let Some(logs) = self.logs() {
-            logs.hear(Stamp(stamp));
-        }
+        self.0.cluster.logs.get()
     }
 
     /// A page of the log of all nodes, or of one.
@@ -220,7 +208,7 @@ impl Node {
             Some(node) => self.box_of(node, logs::LOG_DIR),
             None => self.blackbox_dir().join(logs::LOG_DIR),
         };
-        let Ok(turn) = self.enter_log_search() else {
+        let Ok(turn) = self.permits().enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
         let found = worker::block(LOOKING, move || {
@@ -248,7 +236,7 @@ impl Node {
         let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
         let until = time::rfc3339(time::wall_ms().saturating_add(for_ms));
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
-        match self.order_in_words(caller, what, Command::Note).await {
+        match self.control().order_in_words(caller, what, Command::Note).await {
             Ok(_) => {}
             Err(error) if caller.via == Via::Local => {
                 tracing::warn!(%error, part = target, level = level.name(), "a level is changed that the audit does not have");

@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::Node;
 use crate::access::Caller;
-use crate::cluster::members::Sight;
 use crate::cluster::view::draw;
 use crate::error::NodeError;
+use crate::kv::backup::Backups;
 use crate::kv::backup::format::BucketHead;
 use crate::kv::backup::refused;
-use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
@@ -26,16 +24,17 @@ const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
 const TAKEOVER_POLL: Duration = Duration::from_millis(100);
 
 /// The numbers of the attempts that run in this process.
-#[derive(Debug, Clone, Default)]
-pub struct Attempts(Arc<Mutex<BTreeSet<u64>>>);
+#[derive(Debug, Default)]
+pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
 
-impl Attempts {
-    /// Whether nobody works on a restore any more, as the node `me` sees it.
-    pub fn is_interrupted(&self, restore: &Unfinished, me: NodeId, sight: &Sight) -> bool {
+impl Backups {
+    /// Whether nobody works on a restore any more, as this node sees it.
+    pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
         let Some(Attempt { node, number }) = restore.attempt else { return true };
-        if node == me {
-            return !self.0.lock().contains(&number);
+        if node == self.cluster.who.node {
+            return !self.attempts.0.lock().contains(&number);
         }
+        let sight = self.cluster.sight();
         let runner = sight.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         runner.is_none_or(|peer| {
             peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
@@ -45,7 +44,7 @@ impl Attempts {
 
 /// The right to fill some buckets. If it is dropped before [`Claim::open`], they stay closed and an alarm is raised.
 pub(super) struct Claim {
-    node: Node,
+    backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
     /// None: see [`Start::Unrecorded`].
@@ -56,44 +55,53 @@ pub(super) struct Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        self.node.0.backups.attempts.0.lock().remove(&self.attempt.number);
+        self.backups.attempts.0.lock().remove(&self.attempt.number);
     }
 }
 
 impl Claim {
     /// Closes the buckets `targets`. `what` is the entry for the audit.
     pub(super) async fn take(
-        node: &Node,
+        backups: &Arc<Backups>,
         caller: &Caller,
         what: String,
         marker: String,
         mut targets: BTreeSet<String>,
     ) -> Result<Self, NodeError> {
-        let start = plan(node, &marker, &targets).await?;
-        node.recheck(caller)?;
-        let attempt = Attempt { node: node.who().node, number: draw() };
-        node.0.backups.attempts.0.lock().insert(attempt.number);
-        let mut claim =
-            Self { node: node.clone(), caller: caller.clone(), attempt, marker: None, leftovers: BTreeSet::new() };
+        let start = plan(backups, &marker, &targets).await?;
+        backups.control.recheck(caller)?;
+        let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
+        backups.attempts.0.lock().insert(attempt.number);
+        let mut claim = Self {
+            backups: Arc::clone(backups),
+            caller: caller.clone(),
+            attempt,
+            marker: None,
+            leftovers: BTreeSet::new(),
+        };
         match start {
-            Start::Unrecorded => return node.order_in_words(caller, what, Command::Note).await.map(|_| claim),
+            Start::Unrecorded => {
+                return backups.control.order_in_words(caller, what, Command::Note).await.map(|_| claim);
+            }
             Start::Again(earlier) => claim.leftovers = earlier.closed,
             Start::New => {
                 let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
-                if node.order_in_words(caller, "prepares a restore".to_owned(), create).await? != Applied::Made {
+                if backups.control.order_in_words(caller, "prepares a restore".to_owned(), create).await?
+                    != Applied::Made
+                {
                     return Err(refused("the same restore has just been started elsewhere"));
                 }
             }
         }
         targets.extend(claim.leftovers.iter().cloned());
         let record = Unfinished { marker: marker.clone(), attempt: Some(attempt), closed: targets };
-        node.order_in_words(caller, what, record.save()).await?;
+        backups.control.order_in_words(caller, what, record.save()).await?;
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
-        node.0.consensus.catch_up().await?;
-        let state = node.state();
+        backups.control.group.catch_up().await?;
+        let state = backups.control.state();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
             let undo = Unfinished { closed: claim.leftovers.clone(), ..record.clone() }.without(name);
-            node.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
+            backups.control.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
             return Err(refused(Obstacle::Taken(name.clone())));
         }
         claim.marker = Some(marker);
@@ -107,22 +115,22 @@ impl Claim {
 
     /// Creates the buckets empty. Each gets a new number, so no late row of an earlier attempt reaches it.
     pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
-        let Self { node, caller, .. } = self;
+        let Self { backups, caller, .. } = self;
         for name in &self.leftovers {
             self.check(Some(name)).await?;
-            if let Ok(partial) = node.bucket_here(name) {
-                node.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
-                node.0.store.progress().purge(partial.id);
+            if let Ok(partial) = backups.control.bucket_here(name) {
+                backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
+                backups.keys.purge(partial.id);
             }
         }
         let mut buckets = Vec::new();
         for BucketHead { name, definition, columns } in heads {
             self.check(Some(&name)).await?;
-            node.order(caller, Command::PutBucket { name: name.clone(), definition }).await?;
+            backups.control.order(caller, Command::PutBucket { name: name.clone(), definition }).await?;
             if !columns.is_empty() {
-                node.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+                backups.control.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
             }
-            buckets.push(node.bucket_view(&name).await?);
+            buckets.push(backups.control.bucket_view(&name).await?);
         }
         Ok(buckets)
     }
@@ -133,21 +141,21 @@ impl Claim {
         filled.iter().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
         let what = "finishes the restore".to_owned();
-        self.node.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
+        self.backups.control.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.
     pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
-        self.node.recheck(&self.caller)?;
-        self.node.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
+        self.backups.control.recheck(&self.caller)?;
+        self.backups.control.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
     }
 
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
     async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
-        self.node.recheck(&self.caller)?;
+        self.backups.control.recheck(&self.caller)?;
         let Some(marker) = &self.marker else { return Ok(()) };
-        self.node.0.consensus.catch_up().await?;
-        let holds = self.node.state().unfinished_restore(marker).is_some_and(|record| {
+        self.backups.control.group.catch_up().await?;
+        let holds = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
             record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
         });
         if holds { Ok(()) } else { Err(superseded()) }
@@ -159,13 +167,13 @@ fn superseded() -> NodeError {
 }
 
 /// Plans by the leader's state, once no earlier attempt runs.
-async fn plan(node: &Node, marker: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+async fn plan(backups: &Backups, marker: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
-        node.0.consensus.catch_up().await?;
-        let start = node.state().plan_restore(marker, targets).map_err(refused)?;
+        backups.control.group.catch_up().await?;
+        let start = backups.control.state().plan_restore(marker, targets).map_err(refused)?;
         let Start::Again(earlier) = &start else { return Ok(start) };
-        if node.0.backups.attempts.is_interrupted(earlier, node.who().node, &node.sight()) {
+        if backups.is_interrupted(earlier) {
             return Ok(start);
         }
         if time::mono() >= deadline {

@@ -5,18 +5,18 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{fs, io};
 
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::access::Caller;
 use crate::error::NodeError;
-use crate::kv::backup::claim::Attempts;
+use crate::kv::backup::Backups;
 use crate::kv::backup::{BackupFile, files};
 use crate::kv::export::Pieces;
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::limits::BACKUP_TICK;
 use ringfort_base::time;
 use ringfort_proto::control::Command;
@@ -27,42 +27,18 @@ const KEEPING: &str = "keeping a backup";
 /// Bytes read at a time.
 const PIECE_BYTES: u64 = 256 * 1024;
 
-/// The backups of a node.
-#[derive(Debug, Default)]
-pub struct Backups {
-    schedule: Option<Schedule>,
-    /// Why the last one was not made.
-    failed: Mutex<Option<String>>,
-    /// When this node last owed no backup, by the steady clock.
-    good_ms: AtomicU64,
-    pub(crate) attempts: Attempts,
-}
-
-impl Backups {
-    /// By this schedule; none: only when somebody asks for one.
-    #[must_use]
-    pub fn new(schedule: Option<Schedule>) -> Self {
-        Self {
-            schedule,
-            failed: Mutex::default(),
-            good_ms: AtomicU64::new(time::steady_ms().0),
-            attempts: Attempts::default(),
-        }
-    }
-}
-
 fn is_of_the_disk(error: &NodeError) -> bool {
     // What broke the stream of a backup off comes as "other".
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
 
-impl Node {
+impl Backups {
     /// The backups that lie where this node puts its own, the newest first; none where it makes none by itself.
     ///
     /// # Errors
     /// Where the directory cannot be read.
-    pub async fn backups(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
-        let Some(schedule) = self.0.backups.schedule.clone() else { return Ok(None) };
+    pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
+        let Some(schedule) = self.schedule.clone() else { return Ok(None) };
         let read =
             move || files::list(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
         let files = worker::block("listing backups", read).await?;
@@ -73,17 +49,17 @@ impl Node {
     ///
     /// # Errors
     /// Where there is none of this name.
-    pub async fn read_backup(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
+    pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        let schedule = self.0.backups.schedule.clone().ok_or_else(missing)?;
+        let schedule = self.schedule.clone().ok_or_else(missing)?;
         // Only what the list has: no name leads anywhere else.
         let known = backup::time_of(name).is_some() && !name.contains('/');
         let path = schedule.dir.join(name);
         let opened = worker::block("opening a backup", move || Ok(known.then(|| File::open(path).ok()).flatten()));
         let mut file = opened.await?.ok_or_else(missing)?;
         // Without a majority the audit takes no entry, but that is when a backup is needed most.
-        if self.0.consensus.catch_up().await.is_ok() {
-            self.order_in_words(caller, format!("downloads the backup `{name}`"), Command::Note).await?;
+        if self.control.group.catch_up().await.is_ok() {
+            self.control.order_in_words(caller, format!("downloads the backup `{name}`"), Command::Note).await?;
         } else {
             tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
         }
@@ -113,10 +89,10 @@ impl Node {
     }
 
     /// Makes them when they are due, until the node stops.
-    pub async fn keep_backups(self) {
-        let Some(schedule) = self.0.backups.schedule.clone() else { return self.drained().await };
+    pub async fn run(self: Arc<Self>) {
+        let Some(schedule) = self.schedule.clone() else { return self.stopping.begun().await };
         let mut tries = 0;
-        while !self.is_draining() {
+        while !self.stopping.has_begun() {
             let failed = self.back_up_if_due(&schedule).await.err();
             tries = if failed.is_some() { tries + 1 } else { 0 };
             // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
@@ -124,17 +100,17 @@ impl Node {
             if let Some(why) = &failed {
                 tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
             }
-            *self.0.backups.failed.lock() = failed;
+            *self.failed.lock() = failed;
             tokio::select! {
-                () = self.drained() => {}
+                () = self.stopping.begun() => {}
                 () = tokio::time::sleep(BACKUP_TICK) => {}
             }
         }
     }
 
     /// Why this node has no good backup of late, where it should have one.
-    pub(crate) fn lacks_backup(&self) -> Option<(PathBuf, String)> {
-        let Backups { schedule, failed, good_ms, .. } = &self.0.backups;
+    pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
+        let Backups { schedule, failed, good_ms, .. } = self;
         let schedule = schedule.as_ref()?;
         let failed = failed.lock().clone();
         let (good_ms, now_ms) = (good_ms.load(Ordering::Relaxed), time::steady_ms().0);
@@ -145,7 +121,7 @@ impl Node {
 
     async fn back_up_if_due(&self, schedule: &Schedule) -> Result<(), NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let (state, who) = (self.state(), self.who().clone());
+        let (state, who) = (self.control.state(), self.cluster.who.clone());
         let (dir, owner) = (schedule.dir.clone(), who.clone());
         let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
         let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
@@ -157,7 +133,7 @@ impl Node {
         // This cluster may wait for its restore. The newest file must then stay the one to restore.
         let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
         if is_empty && count > own.len() {
-            self.0.backups.good_ms.store(steady_ms, Ordering::Relaxed);
+            self.good_ms.store(steady_ms, Ordering::Relaxed);
             return Ok(());
         }
         // The first node begins at once, and the others wait for their turns.
@@ -183,7 +159,7 @@ impl Node {
             file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, now_ms)).map_err(failed)
         })
         .await?;
-        self.0.backups.good_ms.store(steady_ms, Ordering::Relaxed);
+        self.good_ms.store(steady_ms, Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }
@@ -206,7 +182,7 @@ impl Node {
             options.open(&part).map_err(failed)
         })
         .await?;
-        let mut pieces = self.backup(&Caller::local()).await?;
+        let mut pieces = self.make(&Caller::local()).await?;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(failed)?;
             file = worker::block(KEEPING, move || file.write_all(&piece).map(|()| file).map_err(failed)).await?;

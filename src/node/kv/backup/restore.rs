@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::access::Caller;
 use crate::error::NodeError;
 use crate::kv::admission::Permit;
+use crate::kv::backup::Backups;
 use crate::kv::backup::claim::Claim;
 use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
 use crate::kv::backup::refused;
@@ -18,7 +19,7 @@ use crate::kv::import;
 use crate::kv::import::row_write::ExistingRow;
 use crate::kv::import::storing::{Progress, Storing};
 use crate::kv::import::{ImportProgress, ImportReport, exported};
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::time;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
@@ -51,7 +52,7 @@ pub struct RestoreReport {
 
 /// A backup that was checked and can be restored here.
 pub struct Restore {
-    node: Node,
+    backups: Arc<Backups>,
     caller: Caller,
     file: File,
     options: RestoreOptions,
@@ -139,23 +140,23 @@ impl Contents {
     }
 }
 
-impl Node {
+impl Backups {
     /// Takes a backup in, checks it, and closes its buckets.
     ///
     /// # Errors
     /// [`NodeError`]: nothing was changed.
     pub async fn begin_restore(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         options: RestoreOptions,
         body: import::Pieces,
     ) -> Result<Restore, NodeError> {
         options.check()?;
-        drop(self.long_job()?);
-        let file = self.take_in(body).await;
-        self.recheck(caller)?;
+        drop(self.permits.long_job()?);
+        let file = self.disk.take_in(body).await;
+        self.control.recheck(caller)?;
         let file = file?;
-        let place = self.long_job()?;
+        let place = self.permits.long_job()?;
         let wanted = options.clone();
         let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
         let (file, contents) = read.await?;
@@ -167,7 +168,7 @@ impl Node {
         let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
         let what = format!("restores a backup of {}", contents.made());
         let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
-        Ok(Restore { node: self.clone(), caller: caller.clone(), file, options, contents, place, claim })
+        Ok(Restore { backups: Arc::clone(self), caller: caller.clone(), file, options, contents, place, claim })
     }
 }
 
@@ -185,7 +186,7 @@ impl Restore {
     }
 
     async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let Self { node, caller, file, options, mut contents, place, claim } = self;
+        let Self { backups, caller, file, options, mut contents, place, claim } = self;
         let (heads, is_whole) = (contents.wanted(&options), options.bucket.is_none());
         let names = heads.iter().map(|head| head.name.clone()).collect();
         let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
@@ -194,30 +195,30 @@ impl Restore {
         // buckets that are half full.
         let mut access = is_whole.then_some(contents.access);
         if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
-            node.restore_access(&caller, access, &mut report).await?;
+            backups.restore_access(&caller, access, &mut report).await?;
         }
         let buckets = claim.create(heads).await?;
         let (claim, progress) = (Arc::new(claim), Progress::new(to, contents.rows));
         let stored = worker::block("restoring a backup", {
             // The attempt lasts as long as this thread, also when the request is gone.
-            let (node, claim, buckets) = (node.clone(), Arc::clone(&claim), buckets.clone());
+            let (backups, claim, buckets) = (Arc::clone(&backups), Arc::clone(&claim), buckets.clone());
             move || {
                 let _place = place;
-                store(&node, &claim, &file, &options, buckets, progress)
+                store(&backups, &claim, &file, &options, buckets, progress)
             }
         });
         let stored = stored.await?;
         (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
         if let Some(access) = access {
-            node.restore_access(&caller, access, &mut report).await?;
+            backups.restore_access(&caller, access, &mut report).await?;
         }
         // After the values, so that jobs do not fail for as long as the restore takes.
         for (name, task) in if is_whole { tasks } else { Default::default() } {
-            if node.state().tasks.all.contains_key(&name) {
+            if backups.control.state().tasks.all.contains_key(&name) {
                 report.kept.push(format!("task {name}"));
             }
-            node.recheck(&caller)?;
-            node.restore_task(&caller, &name, &task).await?;
+            backups.control.recheck(&caller)?;
+            backups.tasks.restore(&caller, &name, &task).await?;
         }
         claim.open(&buckets).await?;
         Ok(report)
@@ -234,7 +235,7 @@ impl Restore {
     }
 }
 
-impl Node {
+impl Backups {
     /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.
     async fn restore_access(
         &self,
@@ -242,32 +243,32 @@ impl Node {
         access: Access,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        let here = self.state();
+        let here = self.control.state();
         for (name, user) in access.users {
-            self.recheck(caller)?;
+            self.control.recheck(caller)?;
             match here.users.get(&name) {
                 // An earlier attempt has brought it back.
                 Some(known) if *known == user => report.users += 1,
                 Some(_) => report.kept.push(format!("user {name}")),
                 None => {
-                    self.order(caller, Command::PutUser { name, user }).await?;
+                    self.control.order(caller, Command::PutUser { name, user }).await?;
                     report.users += 1;
                 }
             }
         }
         for token in access.tokens {
-            self.recheck(caller)?;
+            self.control.recheck(caller)?;
             match here.tokens.values().find(|known| known.name == token.name) {
                 Some(known) if *known == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
                 None => {
-                    self.order(caller, Command::AddToken(token)).await?;
+                    self.control.order(caller, Command::AddToken(token)).await?;
                     report.tokens += 1;
                 }
             }
         }
         if here.layout_commit != access.layout_commit {
-            self.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
+            self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
         }
         Ok(())
     }
@@ -275,7 +276,7 @@ impl Node {
 
 /// The second reading: values into their buckets, which come in the order of the file.
 fn store(
-    node: &Node,
+    backups: &Backups,
     claim: &Claim,
     mut file: &File,
     options: &RestoreOptions,
@@ -287,7 +288,7 @@ fn store(
     buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
     let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
     let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
-    let mut storing = Storing::new(node.clone(), first, existing, ImportReport::default(), progress);
+    let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
     let (mut reader, mut buckets, mut current) = (Reader::open(file).map_err(refused)?, buckets.iter(), None);
     while let Some(line) = reader.next_line().map_err(refused)? {
         match line {

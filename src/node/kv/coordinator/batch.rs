@@ -5,30 +5,31 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use crate::cluster::view::{Lane, Waiting, now_ms};
+use crate::kv::Keys;
 use crate::kv::coordinator::batcher::Turn;
 use crate::kv::coordinator::timer::Timer;
 use crate::kv::coordinator::write::{Event, Run, Step};
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES};
 use ringfort_base::time;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_store::partition::Pending;
 
-impl Node {
+impl Keys {
     /// Drives a write to its end, also past its answer and when its client has gone.
     pub(super) fn replicate(&self, run: Run) {
         let Some(claim) = self.0.batcher.push(run) else { return };
-        let node = self.clone();
+        let kv = self.clone();
         worker::spawn("write", async move {
             let (writes, turn) = claim.start().await;
-            Batch { node, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+            Batch { kv, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
         });
     }
 }
 
 struct Batch {
-    node: Node,
+    kv: Keys,
     writes: Vec<Run>,
     /// Each yields events for some writes, by their index.
     waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
@@ -47,7 +48,7 @@ struct Message {
 
 impl Batch {
     async fn run(mut self, mut turn: Turn) {
-        let (mut moved, mut timer) = (self.node.moved(), Timer::default());
+        let (mut moved, mut timer) = (self.kv.0.control.moved(), Timer::default());
         let mut events = Vec::new();
         self.perform();
         loop {
@@ -68,12 +69,12 @@ impl Batch {
 
     fn handle(&mut self, events: Vec<(usize, Event)>) {
         // The view comes first: no answer counts under rules that this node knows to be over.
-        let (view, now_ms) = (self.node.view(), now_ms());
-        self.writes.iter_mut().for_each(|run| run.refresh(&self.node, &view));
+        let (view, now_ms) = (self.kv.view(), now_ms());
+        self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
         for (at, event) in events {
             self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
             if let Some(run) = self.writes.get_mut(at) {
-                run.handle(&self.node, event, now_ms);
+                run.handle(&self.kv, event, now_ms);
             }
         }
     }
@@ -83,13 +84,13 @@ impl Batch {
         let (mut messages, mut syncs) = (Vec::new(), Vec::new());
         let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
         for (at, run) in self.writes.iter_mut().enumerate() {
-            run.perform(&self.node, &mut |step| match step {
+            run.perform(&self.kv, &mut |step| match step {
                 Step::Send { to, merge, round } => pack(&mut messages, room, to, merge, (at, round)),
                 Step::Sync { pending, round } => syncs.push((at, round, pending)),
                 Step::Reach { view, until_ms } => {
-                    let node = self.node.clone();
+                    let kv = self.kv.clone();
                     self.waits.push(Box::pin(async move {
-                        node.reach(view, until_ms).await;
+                        kv.0.control.reach(view, until_ms).await;
                         Vec::new()
                     }));
                 }
@@ -106,11 +107,11 @@ impl Batch {
             Ok([Merge { place, object, epoch, floor }]) => (epoch, floor, Request::Merge { place, object, round: 0 }),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
-        let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.node.stamp());
-        let view = self.node.view().index;
+        let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.kv.0.cluster.stamp());
+        let view = self.kv.view().index;
         let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
         for from in to {
-            let (answer, writes) = (self.node.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
+            let (answer, writes) = (self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
             self.waits.push(Box::pin(async move {
                 let (answer, count) = (answer.await.ok(), writes.len());
                 let event = |(nth, (at, epoch, round))| {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
-use crate::Node;
-use crate::cluster::view::{Forwarding, Lane, NotAnswered, View, Waiting, now_ms};
+use crate::cluster::handle::Forwarding;
+use crate::cluster::view::{Lane, NotAnswered, View, Waiting, now_ms};
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
@@ -22,7 +23,7 @@ enum Round {
     Behind(u64),
 }
 
-impl Node {
+impl Keys {
     /// Has an owner write.
     ///
     /// # Errors
@@ -32,7 +33,7 @@ impl Node {
             let view = self.view();
             match self.forward_by(&view, wanted).await? {
                 Round::Over(result) => return result,
-                Round::Behind(index) if self.reach(index, wanted.deadline_ms).await => {}
+                Round::Behind(index) if self.0.control.reach(index, wanted.deadline_ms).await => {}
                 Round::Behind(_) => return Err(NodeError::TooFewOwners { answered: 0, need: 1 }),
             }
         }
@@ -41,17 +42,17 @@ impl Node {
     async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
         let place = &wanted.place;
         let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
-        let owners = self.nearest(view.assignment(place.partition()).write_owners(known.numbers).collect());
-        let forwarding = self.begin_forward();
+        let owners = self.0.cluster.nearest(view.assignment(place.partition()).write_owners(known.numbers).collect());
+        let forwarding = self.0.cluster.begin_forward();
         let core = Forward::new(owners, now_ms(), wanted.deadline_ms);
-        Run { node: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }
+        Run { kv: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }
             .run()
             .await
     }
 }
 
 struct Run<'r> {
-    node: &'r Node,
+    kv: &'r Keys,
     view: &'r View,
     wanted: &'r WriteRequest,
     forwarding: Forwarding,
@@ -137,8 +138,8 @@ impl Run<'_> {
             w: *w,
         };
         let left_ms = deadline_ms.saturating_sub(now_ms());
-        let body = self.node.question(self.view, place.partition(), left_ms, Request::Forward(Box::new(forwarded)));
-        let answer = self.node.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let body = self.kv.question(self.view, place.partition(), left_ms, Request::Forward(Box::new(forwarded)));
+        let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         self.waits.push(Box::pin(async move {
             let heard = match answer.await {
                 Ok(ResponseFrame { response: Response::Received, .. }) => OwnerAnswer::Input(forward::Input::Received),

@@ -8,9 +8,10 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::coordinator::bucket_gone;
 use crate::kv::coordinator::timer::Timer;
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_proto::kv::key::IndexKey;
@@ -29,7 +30,7 @@ pub(crate) struct Level {
     pub(crate) all: bool,
 }
 
-impl Node {
+impl Keys {
     /// What enough owners hold, merged.
     ///
     /// # Errors
@@ -51,9 +52,7 @@ impl Node {
             read::Answer::NotSettled => Err(NodeError::NotSettled),
         }
     }
-}
 
-impl Node {
     /// What one synced owner holds, the nearest that answers.
     ///
     /// # Errors
@@ -62,17 +61,17 @@ impl Node {
         let view = self.view();
         let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
         let assignment = view.assignment(place.partition());
-        for owner in self.nearest(rule(assignment.reads(known.numbers)).owners) {
-            if owner == self.who().node {
+        for owner in self.0.cluster.nearest(rule(assignment.reads(known.numbers)).owners) {
+            if owner == self.me() {
                 match self.0.store.read(place) {
-                    Ok(found) if self.is_serving() => return Ok(found),
+                    Ok(found) if self.0.cluster.is_serving() => return Ok(found),
                     Ok(_) | Err(_) => continue,
                 }
             }
             let left_ms = deadline_ms.saturating_sub(now_ms());
             let body =
                 self.question(&view, place.partition(), left_ms, Request::Object { place: WireKey::from(place) });
-            let Ok(answer) = self.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
+            let Ok(answer) = self.0.cluster.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
             let Response::Object(held) = answer.response else { continue };
             let Some(sealed) = held else { return Ok(None) };
             if let Ok(object) = sealed.open(place) {
@@ -90,7 +89,7 @@ enum OwnerAnswer {
 }
 
 struct Run {
-    node: Node,
+    kv: Keys,
     place: IndexKey,
     level: Level,
     deadline_ms: u64,
@@ -107,19 +106,13 @@ struct Run {
     timer: Timer,
 }
 
-fn core_of(
-    node: &Node,
-    view: &View,
-    place: &IndexKey,
-    level: Level,
-    deadline_ms: u64,
-) -> Option<(Known, Fanout, Read)> {
+fn core_of(kv: &Keys, view: &View, place: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
     let known = view.bucket(place.bucket())?;
     let assignment = view.assignment(place.partition());
     let mut read = rule(assignment.reads(known.numbers));
     let now_ms = now_ms();
-    let fanout = node.0.read_sampler.lock().choose(node.who().node, &mut read.owners, now_ms);
-    read.owners = node.nearest(read.owners);
+    let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
+    read.owners = kv.0.cluster.nearest(read.owners);
     let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
     read.need = read.need.max(more);
     let settle = assignment.settles(known.numbers).map(rule).collect();
@@ -127,13 +120,13 @@ fn core_of(
 }
 
 impl Run {
-    fn begin(node: Node, place: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
-        let view = node.view();
+    fn begin(kv: Keys, place: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
+        let view = kv.view();
         let (known, fanout, core) =
-            core_of(&node, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
-        let (waits, floor) = (FuturesUnordered::new(), node.0.store.floor(place.partition()));
+            core_of(&kv, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
+        let (waits, floor) = (FuturesUnordered::new(), kv.0.store.floor(place.partition()));
         Ok(Self {
-            node,
+            kv,
             place,
             level,
             deadline_ms,
@@ -183,8 +176,8 @@ impl Run {
     }
 
     async fn begin_again(&mut self) -> Result<(), NodeError> {
-        self.node.reach(self.ahead, self.deadline_ms).await;
-        let fresh = Self::begin(self.node.clone(), self.place.clone(), self.level, self.deadline_ms)?;
+        self.kv.0.control.reach(self.ahead, self.deadline_ms).await;
+        let fresh = Self::begin(self.kv.clone(), self.place.clone(), self.level, self.deadline_ms)?;
         *self = fresh;
         Ok(())
     }
@@ -195,7 +188,7 @@ impl Run {
             Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
                 OwnerAnswer::Owner(from, input) => {
                     if self.is_race && input != read::Input::Refused {
-                        self.node.0.read_sampler.lock().was_fast(from);
+                        self.kv.0.read_sampler.lock().was_fast(from);
                     }
                     self.core.handle(from, input, now_ms());
                 }
@@ -232,16 +225,16 @@ impl Run {
     }
 
     fn is_me(&self, node: NodeId) -> bool {
-        node == self.node.who().node
+        node == self.kv.me()
     }
 
     fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
-        let (now, partition) = (self.node.view(), self.place.partition());
+        let (now, partition) = (self.kv.view(), self.place.partition());
         let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
             read::Input::Stale
-        } else if self.node.is_serving() {
+        } else if self.kv.0.cluster.is_serving() {
             // A damaged object is not served; others have it.
-            self.node.0.store.read(&self.place).map_or(read::Input::Refused, say)
+            self.kv.0.store.read(&self.place).map_or(read::Input::Refused, say)
         } else {
             read::Input::Refused
         };
@@ -249,18 +242,18 @@ impl Run {
     }
 
     fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
-        let merged = self.node.0.store.merge(&self.place, object, self.known.kind, self.floor);
-        let (node, partition) = (self.node.clone(), self.place.partition());
+        let merged = self.kv.0.store.merge(&self.place, object, self.known.kind, self.floor);
+        let (kv, partition) = (self.kv.clone(), self.place.partition());
         let epoch = self.view.assignment(partition).epoch;
         self.waits.push(Box::pin(async move {
             let durable = match merged {
                 Ok(Some(pending)) => pending.durable().await.is_ok(),
                 Ok(None) => true,
-                Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, node.view().index),
+                Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, kv.view().index),
                 Err(_) => false,
             };
             // As for any other owner: what came too late for the partition's new owners does not count.
-            let now = node.view();
+            let now = kv.view();
             if now.assignment(partition).epoch != epoch {
                 return OwnerAnswer::Stale(me, now.index);
             }
@@ -270,9 +263,9 @@ impl Run {
 
     fn ask(&mut self, to: NodeId, request: Request) {
         let left_ms = self.deadline_ms.saturating_sub(now_ms());
-        let body = self.node.question_at(&self.view, self.place.partition(), self.floor, left_ms, request);
-        let answer = self.node.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        let (place, node) = (self.place.clone(), self.node.clone());
+        let body = self.kv.0.cluster.question_at(&self.view, self.place.partition(), self.floor, left_ms, request);
+        let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let (place, kv) = (self.place.clone(), self.kv.clone());
         self.waits.push(Box::pin(async move {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
             let input = match answer.response {
@@ -289,7 +282,7 @@ impl Run {
                 Response::Refused(Why::Stale) => return OwnerAnswer::Stale(to, answer.view),
                 Response::Refused(Why::BelowFloor) => {
                     // Read once more, from the same rules.
-                    node.0.store.raise_floor(place.partition(), answer.floor);
+                    kv.0.store.raise_floor(place.partition(), answer.floor);
                     return OwnerAnswer::Stale(to, answer.view);
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,

@@ -6,40 +6,26 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::Node;
 use crate::cluster::view::{View, now_ms};
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
+use crate::kv::mint::{Minted, Rule, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
-use ringfort_proto::kv::object::apply::Outcome;
-use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp, apply};
+use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::quorum::{Owners, write};
 use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
-use ringfort_store::partition::{Decision, Pending, StoreError};
-
-/// A write in this node's journal, or on its way there.
-struct CreatedVersion {
-    object: Arc<Object>,
-    dot: Dot,
-    context: Context,
-    stamp: Stamp,
-    /// The partition's floor before it was minted.
-    floor: u64,
-    /// None: it is durable already.
-    pending: Option<Pending>,
-    /// It is the same operation as an earlier one.
-    is_repeat: bool,
-}
+use ringfort_store::partition::{Pending, StoreError};
 
 /// The answer to a write that is under way.
 pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
 
-impl Node {
+impl Keys {
     /// Writes as an owner.
     ///
     /// # Errors
@@ -51,14 +37,16 @@ impl Node {
 
     /// Mints the version and starts to replicate it. This node must hold what the write replaces.
     pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
-        let minted = self.mint(&wanted)?;
+        let floor = self.0.store.floor(wanted.place.partition());
+        let Minted { version, pending } = self.mint(&wanted.place, &wanted.update, Rule::Always)?;
+        let version = version.ok_or(NodeError::Unknown)?;
         let (tell, told) = oneshot::channel();
-        if minted.is_repeat
+        if version.is_repeat
             && let Some(done) = self.0.answered.find(wanted.update.op)
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
-            self.replicate(Run::begin(self, wanted, minted, tell)?);
+            self.replicate(Run::begin(self, wanted, version, floor, pending, tell)?);
         }
         Ok(told)
     }
@@ -98,34 +86,6 @@ impl Node {
                 merged => return Ok(merged.map(|_durable_with_the_write| ())?),
             }
         }
-    }
-
-    /// The serial owner of a partition: read, decide, hand to the journal, all at once.
-    fn mint(&self, wanted: &WriteRequest) -> Result<CreatedVersion, NodeError> {
-        let (place, update) = (&wanted.place, &wanted.update);
-        let room = self.room_for(&update.action);
-        let (actor, floor) = (self.0.store.actor(), self.0.store.floor(place.partition()));
-        let (pending, minted) = self.0.store.update(place, |old, next| {
-            let counter = next.counter;
-            match (apply::apply(old, update, self.next_mint(next)), room) {
-                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
-                (Outcome::Applied { object, context, stamp }, Ok(())) => {
-                    let object = Arc::new(object);
-                    let minted = (Arc::clone(&object), Dot { actor, counter }, context, stamp, false);
-                    Decision::Store(object, Ok(minted))
-                }
-                (Outcome::Duplicate { context, stamp }, _) => {
-                    let seen = old.and_then(|old| {
-                        let seen = old.ops.iter().find(|seen| seen.id == update.op)?;
-                        Some((Arc::new(old.clone()), seen.dot, context, stamp, true))
-                    });
-                    Decision::Confirm(seen.ok_or(NodeError::Unknown))
-                }
-                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
-            }
-        })?;
-        let (object, dot, context, stamp, is_repeat) = minted?;
-        Ok(CreatedVersion { object, dot, context, stamp, floor, pending, is_repeat })
     }
 }
 
@@ -178,7 +138,7 @@ pub(crate) struct Run {
     stamp: Stamp,
     /// What was minted, of which all that is sent has heard.
     dot: Dot,
-    /// See [`CreatedVersion::is_repeat`].
+    /// See [`Version::is_repeat`].
     is_repeat: bool,
     /// The partition's floor before the object was read that is sent.
     floor: u64,
@@ -195,16 +155,18 @@ pub(crate) struct Run {
 
 impl Run {
     fn begin(
-        node: &Node,
+        kv: &Keys,
         wanted: WriteRequest,
-        minted: CreatedVersion,
+        version: Version,
+        floor: u64,
+        pending: Option<Pending>,
         tell: oneshot::Sender<Result<Done, NodeError>>,
     ) -> Result<Self, NodeError> {
-        let CreatedVersion { object, dot, context, stamp, floor, pending, is_repeat } = minted;
-        let view = node.view();
+        let Version { object, dot, context, stamp, is_repeat } = version;
+        let view = kv.view();
         let rules = write_rules(&view, &wanted.place, wanted.w).ok_or_else(|| bucket_gone(&wanted.place))?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((stamp, dot));
-        let (me, deadline_ms) = (node.who().node, wanted.deadline_ms);
+        let (me, deadline_ms) = (kv.me(), wanted.deadline_ms);
         let core = Write::new(me, rules, object, wins, now_ms(), deadline_ms);
         let sync = Some(Step::Sync { pending, round: core.round() });
         let (ahead, again, pauses, tell) = (0, None, pulse::standstills(), Some(tell));
@@ -221,13 +183,13 @@ impl Run {
     }
 
     /// Takes one event. [`Run::perform`] must follow before the next one.
-    pub(super) fn handle(&mut self, node: &Node, event: Event, now_ms: u64) {
+    pub(super) fn handle(&mut self, kv: &Keys, event: Event, now_ms: u64) {
         let (from, input) = match event {
             _ if self.core.is_done() => return,
             Event::Timer if self.wakes_at_ms() > Some(now_ms) => return,
             Event::Timer => return self.core.handle_timeout(now_ms),
-            Event::Journal { round, is_durable: true } => (node.who().node, write::Input::Held { round, top: None }),
-            Event::Journal { .. } => (node.who().node, write::Input::Refused),
+            Event::Journal { round, is_durable: true } => (kv.me(), write::Input::Held { round, top: None }),
+            Event::Journal { .. } => (kv.me(), write::Input::Refused),
             // The owner was asked again in the new epoch, and that answer counts.
             Event::Owner { epoch, .. } if epoch != self.epoch() => return,
             Event::Owner { from, round, view, merged, .. } => match merged {
@@ -238,7 +200,7 @@ impl Run {
                     (from, write::Input::Stale)
                 }
                 Some(Merged::BelowFloor(floor)) => {
-                    node.0.store.raise_floor(self.wanted.place.partition(), floor);
+                    kv.0.store.raise_floor(self.wanted.place.partition(), floor);
                     self.again = Some(from);
                     return;
                 }
@@ -257,20 +219,20 @@ impl Run {
     }
 
     /// Performs the core's effects, and passes on those that wait for something.
-    pub(super) fn perform(&mut self, node: &Node, out: &mut dyn FnMut(Step)) {
-        self.perform_effects(node, out);
+    pub(super) fn perform(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
+        self.perform_effects(kv, out);
         // Only now: reading again moves the floor, which must fit each object that is sent.
         if let Some(to) = self.again.take() {
-            match self.read_again(node) {
+            match self.read_again(kv) {
                 Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
                 None => self.core.handle(to, write::Input::Refused, now_ms()),
             }
-            self.perform_effects(node, out);
+            self.perform_effects(kv, out);
         }
         self.sync.take().into_iter().for_each(out);
     }
 
-    fn perform_effects(&mut self, node: &Node, out: &mut dyn FnMut(Step)) {
+    fn perform_effects(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
         let mut next = self.core.poll_effect();
         while let Some(effect) = next {
             match effect {
@@ -287,10 +249,10 @@ impl Run {
                     out(self.send(owners, &object, round));
                     continue;
                 }
-                write::Effect::Hint { to } => node.missed(to, &self.wanted.place),
-                write::Effect::Remint { above } => self.remint(node, above),
+                write::Effect::Hint { to } => kv.0.cluster.missed(to, &self.wanted.place),
+                write::Effect::Remint { above } => self.remint(kv, above),
                 write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
-                write::Effect::Answer(answer) => self.answer(node, answer),
+                write::Effect::Answer(answer) => self.answer(kv, answer),
             }
             next = self.core.poll_effect();
         }
@@ -302,13 +264,13 @@ impl Run {
         Step::Send { to, merge, round }
     }
 
-    fn answer(&mut self, node: &Node, answer: write::Answer) {
+    fn answer(&mut self, kv: &Keys, answer: write::Answer) {
         let result = match answer {
             write::Answer::Ok { acked_by } => {
                 let (update, context) = (&self.wanted.update, self.context.clone());
                 let done = Done { context, stamp: self.stamp, acked_by };
                 if update.keyed && update.kind == Kind::Lww {
-                    node.0.answered.keep(update.op, done.clone());
+                    kv.0.answered.keep(update.op, done.clone());
                 }
                 Ok(done)
             }
@@ -321,8 +283,8 @@ impl Run {
 
     /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
     /// own journal has refused the write.
-    fn read_again(&mut self, node: &Node) -> Option<Arc<Object>> {
-        let (store, place) = (&node.0.store, &self.wanted.place);
+    fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
+        let (store, place) = (&kv.0.store, &self.wanted.place);
         self.floor = store.floor(place.partition());
         let newest = store.newest(place).ok().flatten();
         newest.filter(|object| object.context.covers(self.dot))
@@ -330,44 +292,37 @@ impl Run {
 
     /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
     /// where nobody waits for it any more: its client may have written again since.
-    fn remint(&mut self, node: &Node, above: Stamp) {
+    fn remint(&mut self, kv: &Keys, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
             || now_ms() >= self.wanted.deadline_ms;
         // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
-        let owns = node.owns(&self.wanted.place);
-        let store = &node.0.store;
-        let (actor, update, (dot, is_repeat)) = (store.actor(), &self.wanted.update, (self.dot, self.is_repeat));
-        let floor = store.floor(self.wanted.place.partition());
-        let reminted = store.update(&self.wanted.place, |old, next| {
-            let empty = Object::default();
-            let old = old.unwrap_or(&empty);
-            if given_up || !owns || is_repeat && !apply::may_remint_repeat(old, update, dot) {
-                return Decision::Leave(None);
-            }
-            let counter = next.counter;
-            let (object, context, stamp) = apply::remint(old, update, above, node.next_mint(next));
-            let object = Arc::new(object);
-            Decision::Store(Arc::clone(&object), Some((object, Dot { actor, counter }, context, stamp)))
-        });
-        if let Ok((pending, Some((object, dot, context, stamp)))) = reminted {
+        let owns = kv.owns(&self.wanted.place);
+        let WriteRequest { place, update, .. } = &self.wanted;
+        let floor = kv.0.store.floor(place.partition());
+        let rule = Rule::Above { stamp: above, repeats: self.is_repeat.then_some(self.dot) };
+        if !given_up
+            && owns
+            && let Ok(Minted { version: Some(Version { object, dot, context, stamp, .. }), pending }) =
+                kv.mint(place, update, rule)
+        {
             (self.context, self.stamp, self.dot, self.floor) = (context, stamp, dot, floor);
             self.core.resend(object, (stamp, dot), now_ms());
             self.sync = Some(Step::Sync { pending, round: self.core.round() });
         } else {
-            self.core.handle(node.who().node, write::Input::Refused, now_ms());
+            self.core.handle(kv.me(), write::Input::Refused, now_ms());
         }
     }
 
     /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
-    pub(super) fn refresh(&mut self, node: &Node, view: &Arc<View>) {
+    pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
         if view.assignment(self.wanted.place.partition()).epoch != self.epoch()
             && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
         {
             self.view = Arc::clone(view);
             // New owners know no floor of before: they get what was read in their epoch. What the own journal refused
             // nobody is sent any more.
-            if let Some(object) = self.read_again(node) {
+            if let Some(object) = self.read_again(kv) {
                 self.core.restart(rules, object, now_ms());
             }
         }

@@ -7,19 +7,20 @@ use tokio::sync::oneshot;
 
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::coordinator::WriteRequest;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::write::PendingWrite;
-use crate::{Node, worker};
+use crate::kv::mint::{Minted, Rule};
+use crate::worker;
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::object::apply::Outcome;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update, apply};
-use ringfort_store::partition::{Decision, Pending};
+use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
+use ringfort_store::partition::Pending;
 
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
@@ -46,33 +47,33 @@ impl RowWrite {
     }
 
     /// Waits for its batch, and starts another try where that failed. Blocks.
-    pub(crate) fn after_first_try(self, node: &Node) -> Result<Self, NodeError> {
+    pub(crate) fn after_first_try(self, kv: &Keys) -> Result<Self, NodeError> {
         let Self::Batched { pending, wanted } = self else { return Ok(self) };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
-            Err(error) if is_transient(&error) => Ok(node.write_row_in_task(wanted, None)),
+            Err(error) if is_transient(&error) => Ok(kv.write_row_in_task(wanted, None)),
             written => written.map(|_done| Self::Stored(true)),
         }
     }
 
     /// Returns when it is on enough disks, with whether something was written. Blocks.
-    pub(crate) fn durable_blocking(self, node: &Node) -> Result<bool, NodeError> {
+    pub(crate) fn durable_blocking(self, kv: &Keys) -> Result<bool, NodeError> {
         match self {
             Self::Stored(stored) => Ok(stored),
             Self::Alone { stored, pending, epoch, wanted } => {
                 pending.durable_blocking()?;
                 // Nodes that became owners before it was durable need it too.
-                if node.view().assignment(wanted.place.partition()).epoch != epoch {
-                    node.write_row_in_task(wanted, None).durable_blocking(node)?;
+                if kv.view().assignment(wanted.place.partition()).epoch != epoch {
+                    kv.write_row_in_task(wanted, None).durable_blocking(kv)?;
                 }
                 Ok(stored)
             }
-            Self::Batched { .. } => self.after_first_try(node)?.durable_blocking(node),
+            Self::Batched { .. } => self.after_first_try(kv)?.durable_blocking(kv),
             Self::InTask(told) => told.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
         }
     }
 }
 
-impl Node {
+impl Keys {
     /// Waits a while for the index to take a step.
     pub(crate) fn wait_for_index(&self, a_while: Duration) {
         let progress = self.0.store.progress();
@@ -113,19 +114,9 @@ impl Node {
             return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
         }
         let now_ms = time::wall_ms();
-        let room = self.room_for(&update.action);
-        let (pending, answer) = self.0.store.update(&place, |old, next| {
-            if old.is_some_and(|old| is_there(old, &update.action, existing, now_ms)) {
-                return Decision::Confirm(Ok(false));
-            }
-            match (apply::apply(old, &update, self.next_mint(next)), room) {
-                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
-                (Outcome::Applied { object, .. }, Ok(())) => Decision::Store(Arc::new(object), Ok(true)),
-                (Outcome::Duplicate { .. }, _) => Decision::Confirm(Ok(false)),
-                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
-            }
-        })?;
-        let stored = answer?;
+        let is_there = |old: &Object| is_there(old, &update.action, existing, now_ms);
+        let Minted { version, pending } = self.mint(&place, &update, Rule::Unless(&is_there))?;
+        let stored = version.is_some_and(|version| !version.is_repeat);
         let (epoch, wanted) = (assignment.epoch, WriteRequest::new(place, update, None));
         Ok(pending.map_or(RowWrite::Stored(stored), |pending| RowWrite::Alone { stored, pending, epoch, wanted }))
     }
@@ -140,7 +131,7 @@ impl Node {
         // In a bucket of siblings a write first reads what it replaces.
         if differs
             && wanted.update.kind == Kind::Lww
-            && self.is_serving()
+            && self.0.cluster.is_serving()
             && let Ok(pending) = self.start_write(wanted.clone())
         {
             return RowWrite::Batched { pending, wanted };
@@ -150,9 +141,9 @@ impl Node {
 
     /// With `unless`, it first asks the owners whether the row is there.
     fn write_row_in_task(&self, wanted: WriteRequest, unless: Option<ExistingRow>) -> RowWrite {
-        let (node, (tell, told)) = (self.clone(), oneshot::channel());
+        let (kv, (tell, told)) = (self.clone(), oneshot::channel());
         worker::spawn("row of an import", async move {
-            let _nobody_waits = tell.send(node.write_row(&wanted, unless).await);
+            let _nobody_waits = tell.send(kv.write_row(&wanted, unless).await);
         });
         RowWrite::InTask(told)
     }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use crate::Node;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::import::row_write::{ExistingRow, RowWrite};
 use crate::kv::import::rows::Entry;
 use crate::kv::import::{ImportProgress, ImportReport, RowError};
@@ -56,7 +56,7 @@ impl Progress {
 
 /// Stores the entries of one bucket. Blocks.
 pub(crate) struct Storing {
-    node: Node,
+    kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
     /// With their lines and weights.
@@ -69,13 +69,13 @@ pub(crate) struct Storing {
 
 impl Storing {
     pub(crate) fn new(
-        node: Node,
+        kv: Keys,
         bucket: Bucket,
         existing: ExistingRow,
         report: ImportReport,
         progress: Progress,
     ) -> Self {
-        Self { node, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress }
+        Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress }
     }
 
     /// Waits for the last of them.
@@ -148,11 +148,11 @@ impl Storing {
     fn store(&mut self, line: u64, key: &Key, action: Action, existing: ExistingRow) -> Result<(), NodeError> {
         let deadline = time::mono() + OPERATION_BUDGET;
         let row = loop {
-            match self.node.put_row(&self.bucket, key, action.clone(), existing) {
+            match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
                 // Our own rows fill the queue: wait for them and go on.
                 Err(NodeError::Busy) if !self.in_flight.is_empty() => self.wait_until(0)?,
                 // The index is behind: wait for it.
-                Err(NodeError::Busy) if time::mono() < deadline => self.node.wait_for_index(INDEX_WAIT),
+                Err(NodeError::Busy) if time::mono() < deadline => self.kv.wait_for_index(INDEX_WAIT),
                 other => break other,
             }
         };
@@ -178,11 +178,11 @@ impl Storing {
             && let Some((line, weight, row)) = self.in_flight.pop_front()
         {
             self.weight -= weight;
-            oldest.push((line, row.after_first_try(&self.node)));
+            oldest.push((line, row.after_first_try(&self.kv)));
         }
         oldest
             .into_iter()
-            .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.node))))
+            .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.kv))))
     }
 
     fn ended(&mut self, line: u64, stored: Result<bool, NodeError>) -> Result<(), NodeError> {

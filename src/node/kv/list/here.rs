@@ -7,8 +7,9 @@ use std::ops::{Bound, ControlFlow};
 
 use crate::cluster::view::View;
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::list::Range;
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_BYTES, ROWS_MAX};
 use ringfort_proto::kv::bucket::Kind;
@@ -36,7 +37,7 @@ pub(crate) struct Gathered {
 
 /// Walks this node's part of a list.
 pub(crate) struct Here {
-    node: Node,
+    kv: Keys,
     part: Part,
     /// Keys fetched from a partition at a time.
     chunk: usize,
@@ -82,11 +83,11 @@ struct Source {
 
 impl Here {
     /// Stands before the first key.
-    pub(crate) fn new(node: &Node, part: Part) -> Self {
+    pub(crate) fn new(kv: &Keys, part: Part) -> Self {
         let after = &part.range.after;
         let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
         Self {
-            node: node.clone(),
+            kv: kv.clone(),
             chunk: 0,
             sources: part.partitions.iter().map(source).collect(),
             heap: BinaryHeap::with_capacity(part.partitions.len()),
@@ -126,7 +127,7 @@ impl Here {
             return;
         }
         self.opened = true;
-        if let Err(why) = self.node.wait_for_all_of_it() {
+        if let Err(why) = self.kv.wait_for_all_of_it() {
             (self.lost, self.why) = (self.part.partitions, Some(why));
             return;
         }
@@ -145,7 +146,7 @@ impl Here {
                 return Some(brief);
             }
             // Read again: what was met may have changed since, and only so many bytes are wanted at a time.
-            match self.node.0.store.read(&brief.place) {
+            match self.kv.0.store.read(&brief.place) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.place, object.as_ref().clone())),
                 // Given up: the partition has moved, which is noticed behind this.
                 Ok(None) => {}
@@ -162,7 +163,7 @@ impl Here {
         let Some(source) = self.sources.get_mut(at) else { return };
         if source.ready.is_empty()
             && source.more
-            && let Err(why) = source.fetch(&self.node, &self.part, self.chunk)
+            && let Err(why) = source.fetch(&self.kv, &self.part, self.chunk)
         {
             return self.lose(at, why);
         }
@@ -181,7 +182,7 @@ impl Here {
 }
 
 impl Source {
-    fn fetch(&mut self, node: &Node, part: &Part, chunk: usize) -> Result<(), StoreError> {
+    fn fetch(&mut self, kv: &Keys, part: &Part, chunk: usize) -> Result<(), StoreError> {
         let Self { partition, ready, after, more } = self;
         *more = false;
         let (last, prefix) = (after.clone(), part.range.prefix.as_slice());
@@ -198,7 +199,7 @@ impl Source {
             ready.push_back(Entry::brief(place.clone(), object, part.kind));
             ControlFlow::Continue(())
         };
-        let store = &node.0.store;
+        let store = &kv.0.store;
         match part.range.way {
             Way::Back => {
                 let end = end_of(prefix).filter(|end| *end < last).unwrap_or(last);
@@ -229,7 +230,7 @@ pub(super) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bo
     partitions.iter().any(|partition| view.assignment(partition).epoch > version)
 }
 
-impl Node {
+impl Keys {
     /// Tells another node what this one holds.
     pub(crate) async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
@@ -241,13 +242,13 @@ impl Node {
             return Response::Refused(Why::Stale);
         }
         let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
-        let me = self.who().node;
+        let me = self.me();
         let foreign = |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
         let without: Partitions = partitions.iter().filter(foreign).collect();
         if !without.is_empty() {
             return Response::Rows { rows: Vec::new(), more: false, without };
         }
-        let Ok(turn) = self.rows_turn().await else { return Response::Refused(Why::NotYet) };
+        let Ok(turn) = self.0.permits.rows_turn().await else { return Response::Refused(Why::NotYet) };
         let range = Range { prefix: prefix.0.into(), after: after.0.into(), way };
         let part = Part { bucket, kind: known.kind, partitions, range, depth };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);

@@ -11,10 +11,11 @@ use futures_util::future::{join, join_all};
 
 use crate::cluster::view::{Lane, View, draw, now_ms, rule};
 use crate::error::NodeError;
+use crate::kv::Keys;
 use crate::kv::admission::Permit;
 use crate::kv::list::Range;
 use crate::kv::list::here::{Gathered, Here, Part, has_moved};
-use crate::{Node, worker};
+use crate::worker;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX, ROWS_STALE_MAX};
@@ -26,7 +27,7 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Wh
 
 /// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
 pub(crate) struct Walk {
-    node: Node,
+    kv: Keys,
     bucket: BucketId,
     /// From behind the last key that was complete.
     range: Range,
@@ -70,7 +71,7 @@ enum OwnerRows {
 impl Walk {
     /// Stands before the first key of the range.
     pub(crate) fn new(
-        node: &Node,
+        kv: &Keys,
         bucket: BucketId,
         mut range: Range,
         depth: Depth,
@@ -78,8 +79,8 @@ impl Walk {
         turn: Arc<Permit>,
     ) -> Self {
         cut(&mut range);
-        let (node, without) = (node.clone(), BTreeMap::new());
-        Self { node, bucket, range, depth, limit, run: None, without, why: None, turn }
+        let (kv, without) = (kv.clone(), BTreeMap::new());
+        Self { kv, bucket, range, depth, limit, run: None, without, why: None, turn }
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
@@ -135,11 +136,11 @@ impl Walk {
             if is_whole {
                 self.run = Some(run);
                 // Otherwise what was read may be what is left of it.
-                return self.node.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
+                return self.kv.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
             }
             if let Some(ahead) = ahead {
                 stale += 1;
-                self.node.reach(ahead, until_ms).await;
+                self.kv.0.control.reach(ahead, until_ms).await;
             }
         }
         Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
@@ -147,7 +148,7 @@ impl Walk {
 
     /// By the present view, with those that are not known to be of no use.
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
-        let (view, me) = (self.node.view(), self.node.who().node);
+        let (view, me) = (self.kv.view(), self.kv.me());
         let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
         let partitions = view.state.layout.assignments();
         let rules: Vec<(PartitionId, Quorum)> =
@@ -163,7 +164,7 @@ impl Walk {
             range: self.range.clone(),
             depth: self.depth,
         };
-        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.node, part(mine))));
+        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
         Ok(Ok(Run { view, merging, here }))
     }
@@ -172,8 +173,9 @@ impl Walk {
     /// each time, so that not all lists are made by the same.
     fn classes(&self, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
         let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
-        let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == self.node.who().node);
-        let (silent, mut loud): (Vec<_>, Vec<_>) = others.into_iter().partition(|owner| self.node.is_silent(*owner));
+        let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == self.kv.me());
+        let (silent, mut loud): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|owner| self.kv.0.cluster.is_silent(*owner));
         if loud.len() > 1 {
             let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
             loud.rotate_left(first);
@@ -182,7 +184,7 @@ impl Walk {
     }
 
     async fn hear(&self, run: &mut Run, until_ms: u64) -> Vec<(NodeId, OwnerRows)> {
-        let me = self.node.who().node;
+        let me = self.kv.me();
         let (mut looks, mut asks) = (None, Vec::new());
         for (node, partitions, after) in run.merging.wanted() {
             if node == me {
@@ -206,7 +208,7 @@ impl Walk {
     }
 
     async fn look_here(&self, view: &View, mut here: Box<Here>) -> (Option<Box<Here>>, OwnerRows) {
-        if !self.node.is_serving() {
+        if !self.kv.0.cluster.is_serving() {
             return (None, OwnerRows::Without(Partitions::ALL, None));
         }
         let (limit, turn, partitions) = (self.limit, Arc::clone(&self.turn), here.partitions());
@@ -219,7 +221,7 @@ impl Walk {
             Ok(looked) => looked,
             Err(why) => return (None, OwnerRows::Without(Partitions::ALL, Some(why))),
         };
-        if has_moved(&self.node.view(), view.state.layout.version, partitions) {
+        if has_moved(&self.kv.view(), view.state.layout.version, partitions) {
             return (None, OwnerRows::Stale(0));
         }
         if !here.lost.is_empty() {
@@ -250,13 +252,13 @@ impl Walk {
         let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = Request::Rows(Box::new(request));
-        let (steady_ms, stamp) = (time::steady_ms().0, self.node.stamp());
+        let (steady_ms, stamp) = (time::steady_ms().0, self.kv.0.cluster.stamp());
         let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, request };
         let lane = match self.depth {
             Depth::Brief => Lane::Requests,
             Depth::Whole => Lane::Bulk,
         };
-        let answer = self.node.ask(to, lane, question.encode(), Duration::from_millis(left_ms));
+        let answer = self.kv.0.cluster.ask(to, lane, question.encode(), Duration::from_millis(left_ms));
         let bucket = self.bucket;
         async move {
             let heard = match answer.await {

@@ -1,0 +1,306 @@
+//! The cluster as subsystems use it: who this node is, whether it may serve, what it sees of the others, how it sends
+//! them requests, and what time they agree on.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+
+use crate::Who;
+use crate::cluster::durability::DurabilityState;
+use crate::cluster::hints::Hints;
+use crate::cluster::members::Sight;
+use crate::cluster::plan::drain_of;
+use crate::cluster::view::{EndedBy, Lane, NotAnswered, View, Waiting, Wire};
+use crate::control::Control;
+use crate::diagnostics::logs::Logs;
+use crate::stopping::Stopping;
+use ringfort_base::id::NodeId;
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::CLOCK_REPORT_LAG_MS;
+use ringfort_base::limits::HEARD_LATELY;
+use ringfort_base::limits::REPLICAS_MAX;
+use ringfort_base::limits::SILENCE_REMEMBERED;
+use ringfort_base::limits::TASK_ASK_MS_MAX;
+use ringfort_base::rng;
+use ringfort_base::time;
+use ringfort_net::peer::round_trips::Pings;
+use ringfort_proto::cluster::durability::DurablePositions;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::part::Drain;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Notice, Request, RequestFrame, ResponseFrame};
+use ringfort_proto::tasks::schedule;
+use ringfort_store::marks::MarksFile;
+
+/// This node's place in the cluster. The drivers of [`crate::cluster`] keep its fields up to date.
+pub struct Cluster {
+    pub(crate) who: Who,
+    pub(crate) started: Instant,
+    control: Arc<Control>,
+    stopping: Stopping,
+    pub(crate) wire: OnceLock<Arc<dyn Wire>>,
+    /// Requests carry a stamp of the log, so that the logs of all nodes merge in causal order.
+    pub(crate) logs: OnceLock<Logs>,
+    /// What this node remembers of its part in the ring.
+    pub(crate) marks: MarksFile,
+    /// Whether it has what it said it had, and what it remembers of the others.
+    pub(crate) durability: DurabilityState,
+    pub(crate) hints: Hints,
+    /// What is seen of the others.
+    pub(crate) sight: watch::Sender<Arc<Sight>>,
+    /// By how many milliseconds this node's clock is behind the median, where that is worth an alarm; else 0.
+    pub(crate) behind_ms: AtomicU64,
+    pub(crate) forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
+    next_job: AtomicU64,
+    silent: Mutex<BTreeMap<NodeId, Instant>>,
+    caught_up: AtomicBool,
+}
+
+/// A forward that waits for its end; forgotten when dropped.
+pub(crate) struct Forwarding {
+    cluster: Arc<Cluster>,
+    pub(crate) job: u64,
+    pub(crate) ended: mpsc::Receiver<EndedBy>,
+}
+
+impl Drop for Forwarding {
+    fn drop(&mut self) {
+        self.cluster.forwards.lock().remove(&self.job);
+    }
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        who: Who,
+        control: Arc<Control>,
+        stopping: Stopping,
+        marks: MarksFile,
+        durability: DurabilityState,
+    ) -> std::io::Result<Self> {
+        Ok(Self {
+            who,
+            started: time::mono(),
+            control,
+            stopping,
+            wire: OnceLock::new(),
+            logs: OnceLock::new(),
+            hints: Hints::new(&marks),
+            marks,
+            durability,
+            sight: watch::Sender::default(),
+            behind_ms: AtomicU64::new(0),
+            forwards: Mutex::default(),
+            next_job: AtomicU64::new(rng::nonzero_u64()?),
+            silent: Mutex::default(),
+            caught_up: AtomicBool::new(false),
+        })
+    }
+
+    /// The way to others, once there is one; the first word counts.
+    pub fn joins_by(&self, wire: Arc<dyn Wire>) {
+        let _already_there = self.wire.set(wire);
+    }
+
+    /// Whether this node has what it said it had, and its view has come as far as it had already said: before that it may not
+    /// answer for what it owns.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        if self.control.cast_out.get().is_some() || !self.durability.is_whole() {
+            return false;
+        }
+        if self.caught_up.load(Ordering::Acquire) {
+            return true;
+        }
+        let serving = self.marks.read(|marks| marks.adopted) <= self.control.view().state.layout.version;
+        if serving {
+            self.caught_up.store(true, Ordering::Release);
+        }
+        serving
+    }
+
+    /// The nodes of a list in the order in which they should be asked: this one first, those that were silent last.
+    pub(crate) fn nearest(&self, mut owners: Vec<NodeId>) -> Vec<NodeId> {
+        let (me, now) = (self.who.node, time::mono());
+        let silent = self.silent.lock();
+        owners.sort_by_key(|node| (*node != me, silent.get(node).is_some_and(|until| *until > now)));
+        owners
+    }
+
+    /// A word came from this node.
+    pub(crate) fn heard(&self, from: NodeId) {
+        self.silent.lock().remove(&from);
+    }
+
+    /// Whether nothing came back from it lately.
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
+        self.silent.lock().get(&node).is_some_and(|until| *until > time::mono())
+    }
+
+    fn was_silent(&self, node: NodeId) {
+        self.silent.lock().insert(node, time::mono() + SILENCE_REMEMBERED);
+    }
+
+    /// A request about a partition, with the purge floor from before its objects were read.
+    pub(crate) fn question_at(
+        &self,
+        view: &View,
+        partition: PartitionId,
+        floor: u64,
+        left_ms: u64,
+        request: Request,
+    ) -> Vec<u8> {
+        let epoch = view.assignment(partition).epoch;
+        let stamp = self.stamp();
+        RequestFrame { epoch, view: view.index, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
+            .encode()
+    }
+
+    pub(crate) fn ask(
+        self: &Arc<Self>,
+        to: NodeId,
+        lane: Lane,
+        body: impl AsRef<[u8]>,
+        within: Duration,
+    ) -> Waiting<Result<ResponseFrame, NotAnswered>> {
+        let Some(wire) = self.wire.get() else {
+            return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
+        };
+        let answer = wire.ask(to, lane, body.as_ref(), within);
+        let this = Arc::clone(self);
+        Box::pin(async move {
+            match answer.await {
+                Ok(bytes) => {
+                    this.heard(to);
+                    // What does not decode is of another release or no answer at all.
+                    let answer = ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
+                    this.hear_stamp(answer.stamp);
+                    // Before anybody counts it.
+                    if let Some(standing) = answer.standing {
+                        this.note_durable_positions(to, standing);
+                    }
+                    Ok(answer)
+                }
+                Err(why) => {
+                    this.was_silent(to);
+                    Err(why)
+                }
+            }
+        })
+    }
+
+    pub(crate) fn say(&self, to: NodeId, word: &Notice) {
+        if let Some(wire) = self.wire.get() {
+            wire.say(to, word.encode());
+        }
+    }
+
+    /// How long the smallest question to another node and its answer take of late.
+    pub(crate) fn round_trip(&self, to: NodeId) -> Option<Duration> {
+        self.wire.get()?.round_trip(to)
+    }
+
+    /// The last pings to another node.
+    pub(crate) fn pings(&self, to: NodeId) -> Pings {
+        self.wire.get().map(|wire| wire.pings(to)).unwrap_or_default()
+    }
+
+    /// Whether anything comes from another node, on whatever connection: who hears nobody says little of itself, and its
+    /// connections still ask for signs of life.
+    pub(crate) fn hears(&self, from: NodeId) -> bool {
+        let ago = self.wire.get().and_then(|wire| wire.heard_ago(from));
+        ago.is_some_and(|ago| ago < HEARD_LATELY)
+    }
+
+    /// Bytes that wait to be written to all others.
+    pub(crate) fn waiting_for_others(&self) -> usize {
+        self.wire.get().map_or(0, |wire| wire.waiting_bytes())
+    }
+
+    /// A member answered there, as somebody says.
+    pub(crate) fn call_at(&self, node: NodeId, address: String) {
+        if let Some(wire) = self.wire.get() {
+            wire.find(node, address);
+        }
+    }
+
+    /// A name for a forward, under which its end is told.
+    pub(crate) fn begin_forward(self: &Arc<Self>) -> Forwarding {
+        let job = self.next_job.fetch_add(1, Ordering::Relaxed);
+        // One for each owner that may be asked: those of two lists.
+        let (ends, ended) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
+        self.forwards.lock().insert(job, ends);
+        Forwarding { cluster: Arc::clone(self), job, ended }
+    }
+
+    /// What this node sees of the others.
+    #[must_use]
+    pub fn sight(&self) -> Arc<Sight> {
+        Arc::clone(&self.sight.borrow())
+    }
+
+    /// An owner missed a key; it is told when it is back.
+    pub(crate) fn missed(&self, node: NodeId, place: &IndexKey) {
+        // Whether the disk has to know, the keeper of the ring sees.
+        let _marked_soon = self.hints.miss(node, place);
+    }
+
+    /// Another node says how far its journals are durable.
+    pub(crate) fn note_durable_positions(&self, from: NodeId, said: DurablePositions) {
+        if let Some(refuted) = self.durability.memory.hear(from, said) {
+            tracing::warn!(%from, "this node speaks of less than it had before; it is told");
+            self.say(from, &Notice::YouHad(refuted));
+        }
+    }
+
+    /// A stamp for what this node says to another one now.
+    pub(crate) fn stamp(&self) -> u64 {
+        self.logs.get().map_or(0, |logs| logs.stamp().0)
+    }
+
+    /// Another node said something then: what is logged here from now on is later.
+    pub(crate) fn hear_stamp(&self, stamp: u64) {
+        if let Some(logs) = self.logs.get() {
+            logs.hear(Stamp(stamp));
+        }
+    }
+
+    /// Why devices are asked to go elsewhere, where they are.
+    #[must_use]
+    pub fn diverted(&self) -> Option<Drain> {
+        let state = self.control.state();
+        state.member(self.who.node).and_then(drain_of)
+    }
+
+    /// Whether devices are asked to go to other nodes: because somebody wants it, or because this one stops.
+    #[must_use]
+    pub fn sends_away(&self) -> bool {
+        self.stopping.has_begun() || self.diverted().is_some()
+    }
+
+    /// The wall clocks of the other members. That of a dead node runs on from its last report, and still outvotes a wrong one.
+    fn other_clocks(&self) -> Vec<Option<u64>> {
+        let (state, sight, steady_ms) = (self.control.state(), self.sight(), time::steady_ms().0);
+        let others = state
+            .members
+            .iter()
+            .filter(|(node, member)| **node != self.who.node && member.state != MemberState::Removed);
+        others.map(|(node, _)| sight.get(node)?.wall_ms(steady_ms)).collect()
+    }
+
+    /// The wall clock of the cluster: this node's own, unless the others outvote it.
+    pub(crate) fn time_ms(&self) -> u64 {
+        let own_ms = time::wall_ms();
+        let median_ms = schedule::cluster_time(self.other_clocks().into_iter().flatten().chain([own_ms]).collect());
+        if own_ms.abs_diff(median_ms) <= CLOCK_REPORT_LAG_MS { own_ms } else { median_ms }
+    }
+
+    /// A node that has just started does not know yet whether its clock is the wrong one.
+    pub(crate) fn knows_time(&self) -> bool {
+        time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX || self.other_clocks().iter().all(Option::is_some)
+    }
+}

@@ -1,0 +1,167 @@
+//! The control state as subsystems use it: they read this node's copy, and change it in a caller's name with an entry in
+//! the audit.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::sync::watch;
+
+use crate::access::Caller;
+use crate::cluster::view::{View, now_ms};
+use crate::error::NodeError;
+use crate::kv::catch_ups::CatchUps;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::access::credential::Credential;
+use ringfort_proto::control::{Applied, Bucket, Command, State};
+
+/// This node's access to the control group.
+pub struct Control {
+    pub(crate) group: Group,
+    /// Why this node is out of the cluster, once it is.
+    pub(crate) cast_out: OnceLock<String>,
+    view: RwLock<Arc<View>>,
+    /// The index of `view`.
+    moved: watch::Sender<u64>,
+    catch_ups: CatchUps,
+}
+
+impl Control {
+    pub(crate) fn new(group: Group, cast_out: OnceLock<String>) -> Self {
+        let (index, state) = group.view();
+        let view = RwLock::new(Arc::new(View::new(index, state)));
+        Self { group, cast_out, view, moved: watch::Sender::new(index), catch_ups: CatchUps::default() }
+    }
+
+    /// This node's copy of the control state.
+    #[must_use]
+    pub fn state(&self) -> Arc<State> {
+        self.group.state()
+    }
+
+    /// The control state as this node knows it, with what is looked up in it often.
+    #[must_use]
+    pub fn view(&self) -> Arc<View> {
+        let (index, state) = self.group.view();
+        let known = Arc::clone(&self.view.read());
+        if known.index >= index && Arc::ptr_eq(&known.state, &state) {
+            return known;
+        }
+        let next = Arc::new(View::new(index, state));
+        let mut view = self.view.write();
+        // Two may have read it in this order and come here in the other.
+        if index >= view.index {
+            *view = Arc::clone(&next);
+            self.moved.send_if_modified(|moved| std::mem::replace(moved, index) != index);
+        }
+        next
+    }
+
+    /// The control state as this node knows it, with this bucket in it. One that is not there may have been made on another
+    /// node a moment ago: before it is said to be missing, this node comes as far as who leads, where it can.
+    pub(crate) async fn view_with(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
+        let view = self.view();
+        if view.named(bucket).is_ok() {
+            return Ok(view);
+        }
+        let ask = async {
+            if let Err(error) = self.group.catch_up().await {
+                tracing::debug!(%error, "a bucket that is not known here is taken for missing");
+            }
+        };
+        // Boxed, as each request would carry its size.
+        Box::pin(self.catch_ups.after_now(ask)).await;
+        let view = self.view();
+        view.named(bucket)?;
+        Ok(view)
+    }
+
+    /// Takes up every view as it comes, so that those who wait for one hear of it.
+    pub async fn follow_views(self: Arc<Self>) {
+        let mut views = self.group.watch();
+        while views.changed().await.is_ok() {
+            let _taken_up = self.view();
+        }
+    }
+
+    pub(crate) fn moved(&self) -> watch::Receiver<u64> {
+        self.moved.subscribe()
+    }
+
+    /// Waits until this node's view has come so far; whether it has in time.
+    pub(crate) async fn reach(&self, index: u64, until_ms: u64) -> bool {
+        if self.view().index >= index {
+            return true;
+        }
+        let mut moved = self.moved();
+        let left = Duration::from_millis(until_ms.saturating_sub(now_ms()));
+        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
+    }
+
+    /// One bucket, as this node's copy has it.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
+        self.view().defined(name).cloned()
+    }
+
+    /// The same; one that is not known here may have been made elsewhere a moment ago, and is waited for.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
+        match self.view_with(name).await {
+            Ok(view) => view.defined(name).cloned(),
+            Err(error) => self.bucket_here(name).or(Err(error)),
+        }
+    }
+
+    /// Commits a command in a caller's name, with an entry in the audit where it changes something.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub(crate) async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
+        let what = command.in_words();
+        self.order_in_words(caller, what, command).await
+    }
+
+    /// The same in words of the caller's own choice.
+    pub(crate) async fn order_in_words(
+        &self,
+        caller: &Caller,
+        what: String,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
+        let order = Command::Ordered { by: caller.by(), what, command: Box::new(command) };
+        Ok(self.group.propose(order).await?)
+    }
+
+    /// Checks that the caller of an open request has not lost access since the request began.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`] or [`NodeError::NotAMember`].
+    pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
+        caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
+    }
+
+    /// The same for a credential alone.
+    ///
+    /// # Errors
+    /// As [`Self::recheck`].
+    pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
+        self.check_membership()?;
+        if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
+    }
+
+    /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
+    pub(crate) fn check_membership(&self) -> Result<(), NodeError> {
+        if self.cast_out.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
+    }
+}
+
+pub(crate) fn revoked() -> NodeError {
+    NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
+}
