@@ -226,8 +226,8 @@ fn die_on_poison() -> OnPoison {
 
 /// Everything that is served.
 #[must_use]
-pub fn faces() -> Vec<RouteSet> {
-    vec![routes::face(), console::face()]
+pub fn route_sets() -> Vec<RouteSet> {
+    vec![routes::route_set(), console::route_set()]
 }
 
 /// Who is in a cluster needs no token any more: the file that it was in may be gone when the supervisor starts a worker anew.
@@ -322,8 +322,10 @@ async fn serve(
     let reloading = worker::vital("reload", live.watch(signals.hangup, node.reload_requests()));
     let spare = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
-    let serving =
-        worker::vital("serve", listeners.serve(route::assemble(node.clone(), faces()), Some(node.clone()), stopped));
+    let serving = worker::vital(
+        "serve",
+        listeners.serve(route::assemble(node.clone(), route_sets()), Some(node.clone()), stopped),
+    );
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
         () = node.switches_release() => Exit::Switched,

@@ -5,20 +5,100 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::{SIGN_IN_LINK_TTL, SIGN_IN_LINK_TTL_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{listen, time};
 use ringfort_http::gate::Peer;
 use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
 use ringfort_http::{body, cookie, host, path, query};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::access::scope::Scope;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/tokens", Need::Admin, "All tokens, without their secrets", || {
+                routing::get(list_tokens)
+            }),
+            || describe::plain(vec![(200, "All tokens, oldest first", Content::Json("Tokens"))]),
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/tokens", Need::Admin, "Make a token; its secret is shown once", || {
+                routing::post(add_token)
+            }),
+            || {
+                let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
+                let mut token = describe::made("TokenWish", "TokenMade", request);
+                token.responses.retain(|(status, ..)| *status != 200);
+                token
+            },
+        ),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", || {
+                routing::delete(remove_token)
+            }),
+            describe::removed,
+        ),
+        Endpoint::new(Route::new("GET", "/v1/users", Need::Admin, "All users", || routing::get(list_users)), || {
+            describe::plain(vec![(200, "All users by name", Content::Json("Users"))])
+        }),
+        Endpoint::new(
+            Route::new("PUT", "/v1/users/{name}", Need::Admin, "Add a user or change its password", || {
+                routing::put(put_user)
+            }),
+            || {
+                describe::made(
+                    "UserWish",
+                    "UserMade",
+                    json!({ "password": "correct horse battery", "scopes": ["admin"] }),
+                )
+            },
+        ),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/users/{name}", Need::Admin, "Remove a user", || routing::delete(remove_user)),
+            describe::removed,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/users/me/password",
+                Need::SignedIn,
+                "Change one's own password; ends one's other sessions",
+                || routing::post(change_own_password),
+            ),
+            describe_own_password,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", || {
+                routing::post(make_link)
+            }),
+            || {
+                let mut link = describe::made("LinkWish", "LinkMade", json!({ "user": "ann", "ttl": "10m" }));
+                link.responses.retain(|(status, ..)| *status != 200);
+                link
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/claim-code", Need::Owner, "The code that makes the first user, or null", || {
+                routing::get(claim_code)
+            }),
+            || describe::plain(vec![(200, "The code; null once there is a user", Content::Json("Claim"))]),
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -208,3 +288,28 @@ pub async fn claim_code(State(node): State<Node>) -> Result<Json<Value>, Problem
     let url = node.address_to_open().unwrap_or_default() + "/";
     std::future::ready(Ok(Json(json!({ "code": code.as_ref().map(Redacted::reveal), "url": url })))).await
 }
+
+fn describe_own_password() -> Described {
+    let example = json!({ "current": "correct horse battery", "new": "tall ships at dawn" });
+    let mut changed = describe::made("PasswordWish", "", example);
+    changed.responses.retain(|(status, ..)| ![200, 201, 404, 409].contains(status));
+    changed.responses.extend([
+        (204, "Changed; all sessions have ended but a new one, whose cookie comes with this answer", Content::Nothing),
+        (403, "The current password is not right, or this was not sent by a page of this node", Content::Problem),
+        (429, "Too many wrong passwords; nothing was checked", Content::Problem),
+    ]);
+    changed
+}
+
+const SCHEMAS: &str = r"
+Claim = { code: text | null, url: text }
+LinkMade = { url: text, path: text, expires: time }
+LinkWish = { user: name, ttl?: duration }
+PasswordWish = { current: text, new: password }
+TokenMade = { id: count, name: name, scopes: scopes, only: only, token: text }
+TokenWish = { name: token_name, scopes: scopes, only?: only, ttl?: duration }
+Tokens = { tokens: [{ id: count, name: name, scopes: scopes, only: only, made: time, expires: time | null }] }
+UserMade = { name: name, scopes: scopes }
+UserWish = { password?: password, scopes?: scopes }
+Users = { users: [{ name: name, scopes: scopes, made: time, password: flag, sessions: count }] }
+";

@@ -3,13 +3,30 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
+use axum::routing;
+use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::AUDIT_PAGE_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::access::audit::AuditPage;
 use ringfort_proto::access::audit::Chain;
+use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new("GET", "/v1/audit", Need::Admin, "Who changed what, oldest first, page by page", || {
+            routing::get(list)
+        }),
+        describe_audit,
+    )],
+    schemas: SCHEMAS,
+};
 
 /// `GET /v1/audit`.
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
@@ -23,3 +40,28 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
     }
     std::future::ready(Ok(Json(node.audit(chain, after, limit)))).await
 }
+
+fn describe_audit() -> Described {
+    let limit = json!({ "type": "integer", "minimum": 1, "maximum": AUDIT_PAGE_MAX });
+    let parameters = vec![
+        describe::query(
+            "chain",
+            "All changes, or those of users, tokens and scopes, which have numbers and a budget of their own",
+            json!({ "enum": ["all", "access"] }),
+            "all",
+        ),
+        describe::query("after", "Only entries behind this number", json!({ "type": "integer", "minimum": 0 }), 0),
+        describe::query("limit", "Entries of a page", limit, 100),
+    ];
+    let responses = vec![
+        (200, "A page, oldest first, with the hashes to check it by", Content::Json("AuditPage")),
+        (400, "A parameter is not one", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+const SCHEMAS: &str = r"
+AuditPage = { anchor: { seq: count, hash: text }, entries: [{ seq: count, at: time, at_ms: count, by: text, via: text,
+    from: text | null, what: text, outcome: text, prev: text, hash: text }], head: { seq: count, hash: text },
+    next: positive | null }
+";

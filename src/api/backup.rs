@@ -4,20 +4,71 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use futures_util::stream;
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::{body, lines, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::kv::backup::restore::RestoreOptions;
 use ringfort_node::kv::export::Pieces;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::backup;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/backup", Need::Admin, "Everything in the cluster as one file", || {
+                routing::get(make)
+            }),
+            || {
+                describe::plain(vec![
+                    (200, "Gzip over JSON lines; without its last line it is none", Content::File),
+                    (503, "The node is busy, or the cluster is being restored", Content::Problem),
+                ])
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/backups", Need::Observe, "Backups that this node made by itself", || {
+                routing::get(list)
+            }),
+            || {
+                describe::plain(vec![(
+                    200,
+                    "The newest first; null where the node makes none",
+                    Content::Json("Backups"),
+                )])
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of them", || routing::get(fetch)),
+            || {
+                describe::plain(vec![
+                    (200, "The file", Content::File),
+                    (422, "There is none of this name", Content::Problem),
+                ])
+            },
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", || {
+                routing::post(restore)
+            }),
+            describe_restore,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 fn download(name: &str, pieces: Pieces) -> Response {
     let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces))));
@@ -67,3 +118,25 @@ pub async fn restore(
     }
     Ok(Json(restore.finish().await?).into_response())
 }
+
+fn describe_restore() -> Described {
+    let parameters = vec![
+        describe::query("bucket", "Only this bucket of the backup", describe::text(BUCKET_NAME_BYTES_MAX), "airports"),
+        describe::query(
+            "as",
+            "What the bucket is called here",
+            describe::text(BUCKET_NAME_BYTES_MAX),
+            "airports-of-monday",
+        ),
+    ];
+    let mut responses = describe::made("", "RestoreReport", Value::Null).responses;
+    responses.retain(|(status, ..)| ![201, 413].contains(status));
+    let file = [("application/gzip", json!({ "type": "string", "format": "binary" }), json!(""))];
+    Described { parameters, body: describe::body(true, &file), responses }
+}
+
+const SCHEMAS: &str = r"
+Backups = { backups: [{ name: text, bytes: count, at: text }] | null }
+RestoreReport = { made: text, buckets: [text], stored: count, expired: count, users: count, tokens: count,
+    kept: [text] }
+";

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::routing;
 use axum::{Extension, Json};
 use futures_util::future::join_all;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -13,18 +14,37 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{BATCH_ANSWER_BYTES_MAX, BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
 use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
 use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new("POST", "/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", || {
+            routing::post(batch)
+        })
+        .counted_as(Operation::Batch)
+        .touching(Touches::Each),
+        describe_batch,
+    )],
+    schemas: SCHEMAS,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -277,6 +297,28 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
     let content_type = coding::join(content_type, coding).map_err(bad)?;
     Ok(Action::Put { content_type, body: Blob(body.into()), ttl_ms: None })
 }
+
+fn describe_batch() -> Described {
+    let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
+    let responses = vec![
+        (200, "An answer for each operation, in their order", Content::Json("BatchAnswers")),
+        (400, "Not JSON", Content::Problem),
+        (408, "The body came too slowly", Content::Problem),
+        (413, "The document is larger than 8 MiB", Content::Problem),
+        (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
+    ];
+    let body = describe::body(true, &[("application/json", schema::reference("Batch"), example)]);
+    Described { parameters: Vec::new(), body, responses }
+}
+
+const SCHEMAS: &str = r#"
+Batch = { ops: [{ op: "get" | "put" | "delete", bucket: text, content_type?: text, context?: text, key?: text,
+    key_b64?: base64, ttl?: duration, value?: any, value_b64?: base64 }; ..1000] }
+BatchAnswers = { results: [{ status: 200, content_type: text, context?: text, etag?: text, value?: any,
+    value_b64?: base64 } | { status: 300, siblings: [{ content_type: text, context?: text, etag?: text, value?: any,
+    value_b64?: base64 }], context: text } | { status: 200, receipt: Receipt } | { status: refusal, code: text,
+    detail: text, outcome?: "failed" | "unknown" }] }
+"#;
 
 #[cfg(test)]
 mod tests {

@@ -2,17 +2,62 @@
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
+use axum::routing;
 use axum::{Extension, Json};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::Content;
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
 use ringfort_http::{body, path, query};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::kv::buckets::BucketOptions;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Class, Kind};
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/buckets", Need::ReadData, "All buckets", || routing::get(list))
+                .touching(Touches::Each),
+            || {
+                describe::plain(vec![(
+                    200,
+                    "All buckets by name; for a limited token, those that it reaches",
+                    Content::Json("Buckets"),
+                )])
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/buckets/{name}", Need::ReadData, "One bucket's definition", || routing::get(show))
+                .touching(Touches::Definition),
+            || {
+                describe::plain(vec![
+                    (200, "The bucket's definition", Content::Json("Bucket")),
+                    (400, "The name is not one", Content::Problem),
+                    (404, "There is no such bucket", Content::Problem),
+                ])
+            },
+        ),
+        Endpoint::new(
+            Route::new("PUT", "/v1/buckets/{name}", Need::Data, "Make or change a bucket", || routing::put(make)),
+            || describe::made("BucketWish", "Bucket", json!({ "kind": "lww", "n": 3, "ttl": "30d" })),
+        ),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", || {
+                routing::delete(remove)
+            }),
+            describe::removed,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// Kinds that are named in the surface and come later.
 const LATER: [&str; 5] = ["counter", "set", "map", "flag", "strong"];
@@ -121,3 +166,11 @@ pub async fn remove(
     node.remove_bucket(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
+
+const SCHEMAS: &str = r#"
+Bucket = { name: bucket_name, kind: "siblings" | "lww", n: replicas, r: replicas, w: replicas, ttl: text | null,
+    class: "losable" | "normal" | "critical", weak: flag, columns: [text] }
+BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww", n?: replicas, r?: replicas,
+    ttl?: duration | null, w?: replicas }
+Buckets = { buckets: [Bucket] }
+"#;

@@ -3,16 +3,111 @@
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::bundle::{Bundle, BundleOptions, BundleView};
+use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/debug/bundle",
+                Need::Observe,
+                "Put all that is known of the cluster into one file",
+                || routing::post(make),
+            ),
+            || {
+                let example = json!({ "small": false, "hide_names": true });
+                let responses = vec![
+                    (201, "It is kept in memory until two later ones are made", Content::Json("Bundle")),
+                    (400, "Not JSON", Content::Problem),
+                    (408, "The body came too slowly", Content::Problem),
+                    (413, "The body is too long", Content::Problem),
+                    (422, "A field is unknown, or a secret would be in it", Content::Problem),
+                ];
+                let body = describe::body(false, &[("application/json", schema::reference("BundleWish"), example)]);
+                Described { parameters: Vec::new(), body, responses }
+            },
+        ),
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/debug/bundles",
+                Need::Observe,
+                "Files of that kind that this node made lately",
+                || routing::get(list),
+            ),
+            || Described {
+                responses: vec![(200, "The newest first", Content::Json("Bundles"))],
+                ..Described::default()
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/debug/bundles/{id}", Need::Observe, "One of them, or a file in it", || {
+                routing::get(fetch)
+            }),
+            || {
+                let parameters =
+                    vec![describe::query("file", "Only this file, as text", describe::text(256), "report.html")];
+                let responses =
+                    vec![(200, "A ZIP file", Content::File), (404, "It is not kept any more", Content::Problem)];
+                Described { parameters, body: None, responses }
+            },
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/debug/bundles/{id}/send", Need::Operate, "Send one to the vendor", || {
+                routing::post(send)
+            }),
+            || {
+                let responses = vec![
+                    (204, "It arrived", Content::Nothing),
+                    (404, "It is not kept any more", Content::Problem),
+                    (422, "It may not be sent from here, or did not arrive", Content::Problem),
+                ];
+                let number = json!({ "type": "integer", "minimum": 1, "maximum": 999 });
+                Described {
+                    parameters: vec![describe::query("part", "Mail only this part again", number, 1)],
+                    body: None,
+                    responses,
+                }
+            },
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/mail/test",
+                Need::Operate,
+                "Send a mail, to see whether alarms would arrive",
+                || routing::post(test_mail),
+            ),
+            || {
+                let responses = vec![
+                    (204, "The relay took it", Content::Nothing),
+                    (422, "It did not, or there is none; says why", Content::Problem),
+                ];
+                Described { responses, ..Described::default() }
+            },
+        )
+        .without_body(),
+    ],
+    schemas: SCHEMAS,
+};
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
@@ -92,3 +187,10 @@ pub(super) fn answer(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
         }
     })
 }
+
+const SCHEMAS: &str = r"
+Bundle = { id: text, made: time, bytes: count, encrypted: flag, files: [{ path: text, bytes: count, sha256: text, took_ms: count,
+    source: text, missing: text | null }], names: { *: text } }
+BundleWish = { hide_names?: flag, small?: flag }
+Bundles = { bundles: [Bundle], history: [{ at: time, by: text, from: text | null, what: text }] }
+";

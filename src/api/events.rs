@@ -8,18 +8,37 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
+use axum::routing;
 use futures_util::stream;
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::sse;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::events::{EventId, Following};
 use ringfort_node::kv::admission::Permit;
 use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new(
+            "GET",
+            "/v1/events",
+            Need::Observe,
+            "What happened in the cluster, as this node sees it; server-sent events",
+            || routing::get(events),
+        ),
+        describe_events,
+    )],
+    schemas: "",
+};
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;
@@ -100,4 +119,28 @@ fn write(following: &Following, piece: &mut String) {
         let data = serde_json::to_string(event).unwrap_or_default();
         piece.push_str(&format!("id: {}\nevent: {}\ndata: {data}\n\n", event.id, event.kind));
     }
+}
+
+fn describe_events() -> Described {
+    let told = "Each event with an `id`, its kind as `event`, and as `data` a document with `id`, `kind`, `at`, `node` (null where \
+                it is about none), `code` (of an alarm) and `text`. Kinds: node_started, member_joined, member_moved, member_up, \
+                member_suspect, member_down, member_stopping, member_gone, member_leaving, member_removed, member_drained, \
+                member_undrained, plan_staged, plan_cleared, layout_committed, layout_phase, layout_at_rest, crash, \
+                alarm_raised, alarm_cleared; more may come. `missed` has no id: there was more than what follows. A comment every few \
+                seconds is a sign of life";
+    let parameters = vec![
+        describe::query("follow", "false: end behind what is kept", json!({ "enum": ["true", "false"] }), "false"),
+        describe::header(
+            "Last-Event-ID",
+            "Only events behind this one [default: all that are kept]",
+            describe::text(64),
+            "1.3.42",
+        ),
+    ];
+    let responses = vec![
+        (200, told, Content::Events),
+        (400, "A parameter is not one", Content::Problem),
+        (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
 }

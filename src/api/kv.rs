@@ -5,16 +5,25 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
+use futures_util::FutureExt;
 use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_base::{codec, time};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
 use ringfort_http::{body, etag, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
 use ringfort_node::kv::list::{Listed, Range};
 use ringfort_node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
@@ -23,6 +32,68 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_proto::kv::rows::Way;
+
+/// A value's path, as axum matches it.
+const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
+/// The same with nothing behind the slash: an empty key.
+const KV_EMPTY: &str = "/v1/kv/{bucket}/";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", KV_KEY, Need::ReadValues, "Read a value", || routing::get(read))
+                .counted_as(Operation::Get)
+                .touching(Touches::Key)
+                .answered_by(|node, request| Box::pin(read(State(node), request).map(IntoResponse::into_response))),
+            describe_read,
+        ),
+        Endpoint::new(
+            Route::new("PUT", KV_KEY, Need::WriteValues, "Store a value; answers when it is on disk", || {
+                routing::put(write)
+            })
+            .counted_as(Operation::Put)
+            .touching(Touches::Key)
+            .answered_by(|node, request| Box::pin(write(State(node), request).map(IntoResponse::into_response))),
+            describe_write,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", KV_KEY, Need::WriteValues, "Delete a value; answers when that is on disk", || {
+                routing::delete(remove)
+            })
+            .counted_as(Operation::Delete)
+            .touching(Touches::Key)
+            .answered_by(|node, request| Box::pin(remove(State(node), request).map(IntoResponse::into_response))),
+            describe_delete,
+        ),
+        Endpoint::new(
+            Route::new("GET", KV_EMPTY, Need::ReadValues, "An empty key is refused", || routing::get(read))
+                .counted_as(Operation::Get)
+                .touching(Touches::Nothing),
+            Described::default,
+        ),
+        Endpoint::new(
+            Route::new("PUT", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::put(write))
+                .counted_as(Operation::Put)
+                .touching(Touches::Nothing),
+            Described::default,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::delete(remove))
+                .counted_as(Operation::Delete)
+                .touching(Touches::Nothing),
+            Described::default,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/kv/{bucket}", Need::ReadValues, "List keys in byte order, page by page", || {
+                routing::get(list)
+            })
+            .counted_as(Operation::List)
+            .touching(Touches::Keys),
+            describe_list,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// The causal context of a read, for the write that is based on it.
 pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
@@ -297,6 +368,122 @@ fn listed(one: &Listed) -> serde_json::Value {
         Err(_not_text) => json!({ "key_b64": codec::base64(&one.key), "size": one.size, "at": at }),
     }
 }
+
+fn describe_read() -> Described {
+    let consistency = json!({ "enum": ["local", "quorum", "all"] });
+    let parameters = vec![
+        describe::query("r", "Replicas that must agree; may only raise the bucket's number", schema::of("replicas"), 2),
+        describe::query("consistency", "Who must agree; local is this node alone", consistency, "quorum"),
+        describe::query(
+            "sibling",
+            "Which of several concurrent values, from 0",
+            json!({ "type": "integer", "minimum": 0 }),
+            0,
+        ),
+        describe::header(
+            "If-None-Match",
+            "ETags: 304 where one still fits",
+            describe::text(4096),
+            "\"5d41402abc4b2a76b9719d911017c592\"",
+        ),
+    ];
+    let responses = vec![
+        (200, "The value", Content::Stored),
+        (300, "Several concurrent values; `sibling` picks one", Content::Json("Siblings")),
+        (304, "The value is still the one with this ETag", Content::Nothing),
+        (400, "The key or a parameter is not one", Content::Problem),
+        (404, "There is no such bucket or value", Content::Problem),
+        (414, "The key is longer than 1 KiB", Content::Problem),
+        (422, "A parameter is out of range", Content::Problem),
+        (500, "What is stored for this key is damaged", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+fn describe_write() -> Described {
+    let value = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
+    let body = describe::body(false, &[("application/octet-stream", value, json!("hello"))]);
+    Described { parameters: write_parameters(), body, responses: written() }
+}
+
+fn describe_delete() -> Described {
+    let mut responses = written();
+    responses.retain(|(status, ..)| *status != 408);
+    Described { parameters: write_parameters(), body: None, responses }
+}
+
+fn write_parameters() -> Vec<serde_json::Value> {
+    let key = json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX });
+    vec![
+        describe::query(
+            "w",
+            "Replicas that must be on disk; may only raise the bucket's number",
+            schema::of("replicas"),
+            2,
+        ),
+        describe::query("ttl", "Time to live, from 1ms to 3660d", schema::of("duration"), "1h"),
+        describe::header(
+            "Ringfort-Context",
+            "The context of the read that this is based on",
+            describe::text(12 * 1024),
+            "AQEB",
+        ),
+        describe::header("Idempotency-Key", "The same for every retry of one operation", key, "order-1"),
+        describe::header(
+            "If-Match",
+            "Only where one of these ETags fits",
+            describe::text(4096),
+            "\"5d41402abc4b2a76b9719d911017c592\"",
+        ),
+        describe::header("If-None-Match", "`*`: only where no value is", describe::text(16), "*"),
+    ]
+}
+
+fn written() -> Vec<describe::Answer> {
+    vec![
+        (200, "On disk", Content::Json("Receipt")),
+        (400, "The key, the context or a header is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (408, "The body came too slowly", Content::Problem),
+        (409, "The idempotency key was used for another request, or there are too many siblings", Content::Problem),
+        (412, "The condition does not hold", Content::Problem),
+        (413, "The value is larger than 1 MiB, or all values of the key are together", Content::Problem),
+        (414, "The key is longer than 1 KiB", Content::Problem),
+        (422, "A parameter is out of range, or an lww bucket was given a condition", Content::Problem),
+        (428, "A deletion needs the context of a read", Content::Problem),
+        (429, "Too many idempotency keys for this key", Content::Problem),
+        (500, "What is stored for this key is damaged", Content::Problem),
+        (504, "Whether the write is stored is unknown", Content::Problem),
+        (507, "The disk is full; nothing was stored", Content::Problem),
+    ]
+}
+
+fn describe_list() -> Described {
+    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX });
+    let base64 = json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" });
+    let parameters = vec![
+        describe::query("prefix", "Only keys that begin so", describe::text(1024), "ED"),
+        describe::query("after", "Only keys behind this one, in byte order", describe::text(1024), "EDDF"),
+        describe::query("after_b64", "The same as base64, for keys that are not UTF-8; not both", base64, "RURE"),
+        describe::query("limit", "Keys of a page", limit, 100),
+    ];
+    let responses = vec![
+        (200, "A page, in byte order", Content::Json("ListPage")),
+        (400, "A parameter is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (500, "What is stored is damaged", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+const SCHEMAS: &str = r#"
+ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64 }; ..1000], next: text | null,
+    next_b64?: base64 }
+Receipt = { outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
+    siblings?: count, weak?: flag }
+Siblings = { siblings: [{ sibling: count, content_type: text, size: count, at: time, value_b64: base64,
+    content_encoding?: text }], context: text }
+"#;
 
 #[cfg(test)]
 mod tests {

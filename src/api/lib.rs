@@ -1,5 +1,6 @@
-//! The JSON API serves devices and programs. A handler parses the request, calls one method of `Node` and writes the
-//! response. `http::gate` checks access before any handler runs, using the rows of [`routes`].
+//! The JSON API serves devices and programs. A handler parses the request, calls one subsystem of `Node` and writes the
+//! response. Each file declares its routes with their OpenAPI text ([`endpoint`]), and [`routes`] joins them. `http::gate`
+//! checks access before any handler runs.
 
 pub mod admin;
 pub mod audit;
@@ -10,13 +11,17 @@ pub mod bundle;
 pub mod cluster;
 pub mod config;
 pub mod crashes;
+mod describe;
+pub mod endpoint;
 pub mod events;
 pub mod kv;
 pub mod logs;
 pub mod nodes;
-pub mod openapi;
+mod openapi;
 pub mod rescue;
+pub mod ring;
 pub mod routes;
+mod schema;
 pub mod shared;
 pub mod status;
 pub mod tasks;

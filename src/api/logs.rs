@@ -7,14 +7,23 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use futures_util::stream;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
+use ringfort_base::limits::BOOK_PAGE_LINES_MAX;
 use ringfort_base::limits::LOG_FOLLOW_EVERY;
+use ringfort_base::limits::LOG_PAGE_LINES;
+use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
@@ -23,6 +32,43 @@ use ringfort_node::kv::admission::Permit;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::logline::filter::{Filter, SearchError};
 use ringfort_proto::diagnostics::logline::{Key, Level};
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/logs",
+                Need::Observe,
+                "The log of all nodes in causal order, by page or followed as server-sent events",
+                || routing::get(show),
+            ),
+            describe_logs,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/log-level",
+                Need::Operate,
+                "Change what is logged of a part of the program, for a time",
+                || routing::post(set_level),
+            ),
+            || {
+                let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
+                let responses = vec![
+                    (200, "Changed; nodes on which it is not are named", Content::Json("LevelChanged")),
+                    (400, "Not JSON, or the node is not one", Content::Problem),
+                    (408, "The body came too slowly", Content::Problem),
+                    (413, "The body is too long", Content::Problem),
+                    (422, "The target, the level or the time is out of range", Content::Problem),
+                ];
+                let body = describe::body(true, &[("application/json", schema::reference("LevelWish"), example)]);
+                Described { parameters: Vec::new(), body, responses }
+            },
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;
@@ -143,3 +189,62 @@ pub async fn set_level(
         refused.into_iter().map(|(node, reason)| json!({ "node": node, "reason": reason })).collect();
     Ok(Json(json!({ "target": document.target, "level": level, "for_ms": for_ms, "refused": refused })))
 }
+
+fn describe_logs() -> Described {
+    let searched = || describe::text(LOG_SEARCH_BYTES_MAX);
+    let limit = json!({ "type": "integer", "minimum": 1, "maximum": BOOK_PAGE_LINES_MAX });
+    let cursor = "019ac2d56b000001.3.17";
+    let parameters = vec![
+        describe::query("node", "Of this node, by number or name [default: all]", describe::text(64), "2"),
+        describe::query("level", "This level and more important ones", schema::of("level"), "warn"),
+        describe::query("target", "This part of the program and all under it", searched(), "ringfort::store"),
+        describe::query("text", "Lines with this text in the message, a field or a span", searched(), "lease"),
+        describe::query(
+            "regex",
+            "Lines in which this expression fits the message, a field or a span",
+            searched(),
+            "no (lease|leader)",
+        ),
+        describe::query("since", "From then on: an instant, or how long ago", describe::text(32), "10m"),
+        describe::query("until", "Up to then", describe::text(32), "2026-11-20T15:36:30Z"),
+        describe::query(
+            "after",
+            "Lines behind this one, the oldest first: `next` or `newest` of a page",
+            describe::text(64),
+            cursor,
+        ),
+        describe::query(
+            "before",
+            "Lines before this one, the newest of them: `next` of a page",
+            describe::text(64),
+            cursor,
+        ),
+        describe::query("limit", "Lines at most", limit, LOG_PAGE_LINES),
+        describe::query(
+            "follow",
+            "true: go on with new lines as server-sent events",
+            json!({ "enum": ["true", "false"] }),
+            "false",
+        ),
+        describe::header("Last-Event-ID", "With follow: only lines behind this one", describe::text(64), cursor),
+    ];
+    let responses = vec![
+        (
+            200,
+            "Lines of all nodes, the earliest first; nodes that did not answer are named, with who has their last lines. \
+             Followed: each line as an event `line` with an id, and `silent` when other nodes do not answer",
+            Content::Json("LogPage"),
+        ),
+        (400, "A parameter is not one", Content::Problem),
+        (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+const SCHEMAS: &str = r"
+LevelChanged = { target: text, level: text, for_ms: count, refused: [{ node: count, reason: text }] }
+LevelWish = { target: text, level: level, for: duration, node?: integer | text | null }
+LogPage = { lines: [LogLine], next: text | null, newest: text | null, silent: [{ node: count, name: text,
+    reason: text, from_box_on: integer | null, from_box_on_name: text | null, box_until: text | null }],
+    damaged: count }
+";

@@ -4,15 +4,38 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::limits::NODES_FRESH;
 use ringfort_base::{checksum, codec};
 use ringfort_http::etag;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
+use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new(
+            "GET",
+            "/v1/nodes",
+            Need::AnyValues,
+            "Where a device may go: nodes that serve, the best first",
+            || routing::get(nodes),
+        )
+        .touching(Touches::Nothing),
+        describe_nodes,
+    )],
+    schemas: SCHEMAS,
+};
 
 /// `GET /v1/nodes`: it differs by device, so that only the device itself may keep it.
 pub async fn nodes(
@@ -36,3 +59,35 @@ pub async fn nodes(
     }
     std::future::ready(Ok(response)).await
 }
+
+fn describe_nodes() -> Described {
+    let parameters = vec![
+        describe::query(
+            "zone",
+            "Where the device is [default: where the node is that is asked]",
+            describe::text(NAME_BYTES_MAX),
+            "west",
+        ),
+        describe::header(
+            "If-None-Match",
+            "ETags: 304 where one still fits",
+            describe::text(4096),
+            "\"5d41402abc4b2a76b9719d911017c592\"",
+        ),
+    ];
+    let listed = "Nodes that serve: those of the zone first, of these the less busy; each device has an order of its own \
+                  among equals. It may be kept for `Cache-Control: max-age` and asked for again by its `ETag`. While a node \
+                  is drained or stops, its answers to devices carry `Ringfort-Nodes`, up to four URLs separated by commas, \
+                  the best first, and end their connection: the next request goes to the first that answers";
+    let responses = vec![
+        (200, listed, Content::Json("Nodes")),
+        (304, "The list is still the one with this ETag", Content::Nothing),
+        (400, "A parameter is not one", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+const SCHEMAS: &str = r"
+DeviceNode = { id: count, url: text, zone: text, near: flag, load: count }
+Nodes = { nodes: [DeviceNode] }
+";

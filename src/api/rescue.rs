@@ -9,6 +9,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
 use crate::bundle;
+use crate::describe;
+use crate::describe::Content;
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::release;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -23,6 +26,21 @@ use ringfort_node::diagnostics::rescue::look::{Overview, State as How, Well};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::crash::Report;
 
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new("GET", "/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", || get(well)),
+        || {
+            describe::plain(vec![(
+                200,
+                "The node runs; where it had to be rescued its rescue console answers with more, through the control socket and for \
+             operators who signed in to it",
+                Content::Json("Rescue"),
+            )])
+        },
+    )],
+    schemas: SCHEMAS,
+};
+
 /// `GET /v1/rescue` of a node that runs.
 pub async fn well(State(node): State<Node>) -> Json<Well> {
     let who = node.who();
@@ -31,7 +49,7 @@ pub async fn well(State(node): State<Node>) -> Json<Well> {
 }
 
 /// What a rescue console serves to programs.
-static ROUTES: &[Route<Rescue>] = &[
+static RESCUE_ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(healthz)),
     Route::new("GET", "/readyz", Need::Nothing, "It takes no requests: always 503", || get(readyz)),
     Route::new("GET", "/v1/rescue", Need::Observe, "Everything in one view", || get(overview)),
@@ -46,8 +64,8 @@ static ROUTES: &[Route<Rescue>] = &[
 
 /// What a rescue console serves to programs.
 #[must_use]
-pub fn face() -> RouteSet {
-    RouteSet { rows: ROUTES, layers: |_, router| router, refuse: rescue::as_document }
+pub fn route_set() -> RouteSet {
+    RouteSet { rows: RESCUE_ROUTES, layers: |_, router| router, refuse: rescue::as_document }
 }
 
 /// `GET /healthz`: the process answers. Whoever would restart it for another word would only disturb it.
@@ -87,3 +105,11 @@ async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response
     let found = rescue.bundle(&path::segment(uri.path(), 3)?)?;
     std::future::ready(bundle::answer(&found, &uri)).await
 }
+
+const SCHEMAS: &str = r#"
+Rescue = { state: "well" | "rescue" | "stopped", node: count | null, name: text, release: text, build?: text,
+    checks?: [{ name: text, verdict: "ok" | "warn" | "fail", detail: text }], crashes?: [{ id: any, node: any,
+    at: any, kind: any, reason: any, fingerprint: any, .. }], ends?: count, last?: { id: text | null,
+    kind: crash_kind, reason: text, at: time } | null, log?: [text], means?: text, next_try?: time | null,
+    operators?: count | null, since?: time | null, steps?: [{ words: text, command: text }] }
+"#;

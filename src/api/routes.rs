@@ -1,284 +1,161 @@
-//! The route table of the API. Each row gives the path, the required access, the metric and the handler. A test
-//! requests every row from a running node.
+//! Joins the routes of all files into the table that is served, and into `/v1/openapi.json`.
 
-use axum::extract::State;
-use axum::response::IntoResponse;
-use axum::routing::{delete, get, post, put};
-use futures_util::FutureExt;
+use std::sync::LazyLock;
 
+use axum::{Json, routing};
+use serde_json::Value;
+
+use crate::describe::Content;
+use crate::endpoint::{Endpoint, Routes};
 use crate::{
-    admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, events, kv, logs, nodes, openapi, rescue,
-    shared, status, tasks, timeline, transfer, update,
+    admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
+    rescue, ring, shared, status, tasks, timeline, transfer, update,
 };
-use ringfort_http::reach::Touches;
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
-use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_proto::access::scope::Need;
 
-/// A value's path, as axum matches it.
-pub const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
-/// The same with nothing behind the slash: an empty key.
-pub const KV_EMPTY: &str = "/v1/kv/{bucket}/";
-/// Where a key is, and the same with an empty one.
-pub const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";
-/// See [`WHERE_KEY`].
-pub const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
-
-/// Everything that is served.
-pub static ROUTES: &[Route] = &[
-    Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(status::healthz)),
-    Route::new("GET", "/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", || {
-        get(status::readyz)
-    }),
-    Route::new("GET", "/metrics", Need::Metrics, "Counters for Prometheus; no token needed on loopback", || {
-        get(status::metrics)
-    }),
-    Route::new("GET", "/v1/openapi.json", Need::Nothing, "This document", || get(openapi::document)),
-    Route::new("GET", KV_KEY, Need::ReadValues, "Read a value", || get(kv::read))
-        .counted_as(Operation::Get)
-        .touching(Touches::Key)
-        .answered_by(|node, request| Box::pin(kv::read(State(node), request).map(IntoResponse::into_response))),
-    Route::new("PUT", KV_KEY, Need::WriteValues, "Store a value; answers when it is on disk", || put(kv::write))
-        .counted_as(Operation::Put)
-        .touching(Touches::Key)
-        .answered_by(|node, request| Box::pin(kv::write(State(node), request).map(IntoResponse::into_response))),
-    Route::new("DELETE", KV_KEY, Need::WriteValues, "Delete a value; answers when that is on disk", || {
-        delete(kv::remove)
-    })
-    .counted_as(Operation::Delete)
-    .touching(Touches::Key)
-    .answered_by(|node, request| Box::pin(kv::remove(State(node), request).map(IntoResponse::into_response))),
-    Route::new("GET", KV_EMPTY, Need::ReadValues, "An empty key is refused", || get(kv::read))
-        .counted_as(Operation::Get)
-        .touching(Touches::Nothing),
-    Route::new("PUT", KV_EMPTY, Need::WriteValues, "An empty key is refused", || put(kv::write))
-        .counted_as(Operation::Put)
-        .touching(Touches::Nothing),
-    Route::new("DELETE", KV_EMPTY, Need::WriteValues, "An empty key is refused", || delete(kv::remove))
-        .counted_as(Operation::Delete)
-        .touching(Touches::Nothing),
-    Route::new("GET", "/v1/kv/{bucket}", Need::ReadValues, "List keys in byte order, page by page", || get(kv::list))
-        .counted_as(Operation::List)
-        .touching(Touches::Keys),
-    Route::new("POST", "/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", || {
-        post(batch::batch)
-    })
-    .counted_as(Operation::Batch)
-    .touching(Touches::Each),
-    Route::new("GET", "/v1/nodes", Need::AnyValues, "Where a device may go: nodes that serve, the best first", || {
-        get(nodes::nodes)
-    })
-    .touching(Touches::Nothing),
-    Route::new("GET", "/v1/buckets", Need::ReadData, "All buckets", || get(bucket::list)).touching(Touches::Each),
-    Route::new("GET", "/v1/buckets/{name}", Need::ReadData, "One bucket's definition", || get(bucket::show))
-        .touching(Touches::Definition),
-    Route::new("PUT", "/v1/buckets/{name}", Need::Data, "Make or change a bucket", || put(bucket::make)),
-    Route::new("DELETE", "/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", || {
-        delete(bucket::remove)
-    }),
-    Route::new("POST", "/v1/buckets/{name}/import", Need::Data, "Import CSV or NDJSON; repeatable", || {
-        post(transfer::import)
-    })
-    .touching(Touches::Bucket),
-    Route::new("GET", "/v1/buckets/{name}/export", Need::ReadData, "Export as NDJSON or CSV, in key order", || {
-        get(transfer::export)
-    })
-    .touching(Touches::Keys),
-    Route::new("GET", "/v1/backup", Need::Admin, "Everything in the cluster as one file", || get(backup::make)),
-    Route::new("GET", "/v1/backups", Need::Observe, "Backups that this node made by itself", || get(backup::list)),
-    Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of them", || get(backup::fetch)),
-    Route::new("POST", "/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", || post(backup::restore)),
-    Route::new("GET", "/v1/tasks", Need::Observe, "All tasks, with their next and last run", || get(tasks::list)),
-    Route::new("GET", "/v1/tasks/{name}", Need::Observe, "One task", || get(tasks::show)),
-    Route::new("PUT", "/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", || {
-        put(tasks::define)
-    }),
-    Route::new("DELETE", "/v1/tasks/{name}", Need::Operate, "Remove a task", || delete(tasks::remove)),
-    Route::new("GET", "/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", || {
-        get(tasks::runs)
-    }),
-    Route::new("POST", "/v1/tasks/{name}/run", Need::Operate, "Start a run now", || post(tasks::act)),
-    Route::new("POST", "/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", || post(tasks::act)),
-    Route::new("POST", "/v1/tasks/{name}/resume", Need::Operate, "End a pause", || post(tasks::act)),
-    Route::new("POST", "/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", || post(tasks::take)),
-    Route::new("POST", "/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", || post(tasks::beat)),
-    Route::new("POST", "/v1/tasks/{name}/done", Need::Data, "Report the end of a try", || post(tasks::done)),
-    Route::new("GET", "/v1/programs", Need::Observe, "Programs that send heartbeats", || get(tasks::programs)),
-    Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || put(tasks::beat_program)),
-    Route::new("GET", "/v1/status", Need::Observe, "This node in one view", || get(status::status)),
-    Route::new("GET", "/v1/config", Need::Observe, "The configuration, and where each value came from", || {
-        get(config::show)
-    }),
-    Route::new(
-        "POST",
-        "/v1/config/reload",
-        Need::Admin,
-        "Read configuration and certificate anew; on any error everything stays as it was",
-        || post(config::reload),
-    ),
-    Route::new("GET", "/v1/ca", Need::Nothing, "The certificate of the cluster's authority", || get(config::authority)),
-    Route::new("GET", "/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", || {
-        get(rescue::well)
-    }),
-    Route::new("GET", "/v1/doctor", Need::Observe, "Read and check everything stored", || get(status::doctor)),
-    Route::new("GET", "/v1/tokens", Need::Admin, "All tokens, without their secrets", || get(admin::list_tokens)),
-    Route::new("POST", "/v1/tokens", Need::Admin, "Make a token; its secret is shown once", || post(admin::add_token)),
-    Route::new("DELETE", "/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", || {
-        delete(admin::remove_token)
-    }),
-    Route::new("GET", "/v1/users", Need::Admin, "All users", || get(admin::list_users)),
-    Route::new("PUT", "/v1/users/{name}", Need::Admin, "Add a user or change its password", || put(admin::put_user)),
-    Route::new("DELETE", "/v1/users/{name}", Need::Admin, "Remove a user", || delete(admin::remove_user)),
-    Route::new(
-        "POST",
-        "/v1/users/me/password",
-        Need::SignedIn,
-        "Change one's own password; ends one's other sessions",
-        || post(admin::change_own_password),
-    ),
-    Route::new("POST", "/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", || {
-        post(admin::make_link)
-    }),
-    Route::new("GET", "/v1/audit", Need::Admin, "Who changed what, oldest first, page by page", || get(audit::list)),
-    Route::new("GET", "/v1/members", Need::Observe, "Every node, whether it is there and serves", || {
-        get(cluster::members)
-    }),
-    Route::new(
-        "POST",
-        "/v1/members/find",
-        Need::Owner,
-        "Look for members at these addresses, where they got other ones and are not found",
-        || post(cluster::find),
-    ),
-    // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
-    // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
-    Route::new("GET", WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", || {
-        get(cluster::key_location)
-    }),
-    Route::new("GET", WHERE_EMPTY, Need::Observe, "An empty key is refused", || get(cluster::key_location)),
-    Route::new("POST", "/v1/invites", Need::Admin, "An invite for one machine; shown once", || post(cluster::invite)),
-    Route::new("GET", "/v1/invites", Need::Admin, "Open invites, without their secrets", || get(cluster::list_invites)),
-    Route::new("DELETE", "/v1/invites/{id}", Need::Admin, "Remove an invite by number", || {
-        delete(cluster::remove_invite)
-    }),
-    Route::new("POST", "/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", || {
-        post(cluster::leave)
-    }),
-    Route::new("POST", "/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", || {
-        post(cluster::remove)
-    }),
-    Route::new("POST", "/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", || {
-        post(cluster::replace)
-    }),
-    Route::new(
-        "POST",
-        "/v1/members/{id}/drain",
-        Need::Operate,
-        "Ask devices to use other nodes; the node keeps what it owns",
-        || post(cluster::drain),
-    ),
-    Route::new("POST", "/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", || {
-        post(cluster::undrain)
-    }),
-    Route::new(
-        "GET",
-        "/v1/members/{id}/inside",
-        Need::Observe,
-        "How a node is inside: process, tasks, threads, disk, configuration in force; of one that is gone, its last minutes",
-        || get(cluster::inside),
-    ),
-    Route::new(
-        "GET",
-        "/v1/events",
-        Need::Observe,
-        "What happened in the cluster, as this node sees it; server-sent events",
-        || get(events::events),
-    ),
-    Route::new(
-        "GET",
-        "/v1/logs",
-        Need::Observe,
-        "The log of all nodes in causal order, by page or followed as server-sent events",
-        || get(logs::show),
-    ),
-    Route::new(
-        "POST",
-        "/v1/log-level",
-        Need::Operate,
-        "Change what is logged of a part of the program, for a time",
-        || post(logs::set_level),
-    ),
-    Route::new(
-        "GET",
-        "/v1/shared",
-        Need::Observe,
-        "Every piece of shared state: its kind, its cost, what stops without it",
-        || get(shared::shared),
-    ),
-    Route::new("GET", "/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", || {
-        get(cluster::ring)
-    }),
-    Route::new(
-        "GET",
-        "/v1/convergence",
-        Need::Observe,
-        "Whether the owners of each partition hold the same, and whether all nodes agree, as far as this node knows",
-        || get(cluster::convergence),
-    ),
-    Route::new("GET", "/v1/timeline", Need::Observe, "What changed, each with what it follows from", || {
-        get(timeline::timeline)
-    }),
-    Route::new("GET", "/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", || get(timeline::alarms)),
-    Route::new(
-        "POST",
-        "/v1/ring/pause",
-        Need::Operate,
-        "Let partitions on their way wait, on all nodes, for a time",
-        || post(cluster::pause),
-    ),
-    Route::new("POST", "/v1/ring/resume", Need::Operate, "Let them go on", || post(cluster::resume)),
-    Route::new("GET", "/v1/plan", Need::Observe, "The plan that is staged: what moves where", || get(cluster::plans)),
-    Route::new("POST", "/v1/plan", Need::Operate, "Stage a plan for all nodes", || post(cluster::stage_plan)),
-    Route::new("DELETE", "/v1/plan", Need::Operate, "Drop what is staged", || delete(cluster::clear_plan)),
-    Route::new("POST", "/v1/plan/commit", Need::Operate, "Begin what is staged under this number", || {
-        post(cluster::commit_plan)
-    }),
-    Route::new("GET", "/v1/crashes", Need::Observe, "Crash reports of all nodes", || get(crashes::list)),
-    Route::new("GET", "/v1/crashes/{id}", Need::Observe, "One crash report", || get(crashes::one)),
-    Route::new("POST", "/v1/debug/bundle", Need::Observe, "Put all that is known of the cluster into one file", || {
-        post(bundle::make)
-    }),
-    Route::new("GET", "/v1/debug/bundles", Need::Observe, "Files of that kind that this node made lately", || {
-        get(bundle::list)
-    }),
-    Route::new("GET", "/v1/debug/bundles/{id}", Need::Observe, "One of them, or a file in it", || get(bundle::fetch)),
-    Route::new("POST", "/v1/debug/bundles/{id}/send", Need::Operate, "Send one to the vendor", || post(bundle::send)),
-    Route::new("POST", "/v1/mail/test", Need::Operate, "Send a mail, to see whether alarms would arrive", || {
-        post(bundle::test_mail)
-    }),
-    Route::new("GET", "/v1/update", Need::Observe, "Which release runs where, and how the last update stands", || {
-        get(update::show)
-    }),
-    Route::new("POST", "/v1/update", Need::Admin, "Update all machines to this signed release, one by one", || {
-        post(update::apply)
-    }),
-    Route::new("POST", "/v1/update/{order}", Need::Admin, "Order something of the update, or fetch one", || {
-        post(update::order)
-    }),
-    Route::new("GET", "/v1/claim-code", Need::Owner, "The code that makes the first user, or null", || {
-        get(admin::claim_code)
-    }),
+/// Values come first, because the gate searches the rows in this order.
+static FILES: &[&Routes] = &[
+    &kv::ROUTES,
+    &batch::ROUTES,
+    &admin::ROUTES,
+    &audit::ROUTES,
+    &backup::ROUTES,
+    &bucket::ROUTES,
+    &bundle::ROUTES,
+    &cluster::ROUTES,
+    &config::ROUTES,
+    &crashes::ROUTES,
+    &events::ROUTES,
+    &logs::ROUTES,
+    &nodes::ROUTES,
+    &rescue::ROUTES,
+    &ring::ROUTES,
+    &shared::ROUTES,
+    &status::ROUTES,
+    &tasks::ROUTES,
+    &timeline::ROUTES,
+    &transfer::ROUTES,
+    &update::ROUTES,
+    &OWN,
 ];
 
-/// Whether a path is one of its own only for the router: the empty key of another.
-#[must_use]
-pub fn is_empty_key(path: &str) -> bool {
-    path == KV_EMPTY || path == WHERE_EMPTY
-}
+static ROWS: LazyLock<Vec<Route>> =
+    LazyLock::new(|| FILES.iter().flat_map(|file| file.endpoints).map(|endpoint| endpoint.route.clone()).collect());
+
+static OWN: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new("GET", "/v1/openapi.json", Need::Nothing, "This document", || routing::get(document)),
+        || describe::plain(vec![(200, "This document", Content::Json("Document"))]),
+    )],
+    schemas: SCHEMAS,
+};
+
+const SCHEMAS: &str = r"
+Document = { openapi: any, info: any, paths: any, components: any, .. }
+";
 
 /// What is served to devices and programs.
 #[must_use]
-pub fn face() -> RouteSet {
-    RouteSet { rows: ROUTES, layers: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
+pub fn route_set() -> RouteSet {
+    RouteSet { rows: &ROWS, layers: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
+}
+
+/// The OpenAPI document.
+#[must_use]
+pub fn build() -> Value {
+    openapi::build(FILES)
+}
+
+async fn document() -> Json<Value> {
+    std::future::ready(Json(build())).await
+}
+
+#[cfg(test)]
+mod tests {
+    use ringfort_base::limits::BATCH_OPS_MAX;
+    use ringfort_base::limits::LIST_PAGE_MAX;
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
+    use super::{FILES, build};
+    use crate::endpoint::is_empty_key;
+
+    #[test]
+    fn every_document_is_read_to_its_end() {
+        let lines = FILES.iter().flat_map(|file| file.schemas.lines()).filter(|line| !line.starts_with(' '));
+        let names: Vec<&str> = lines.filter_map(|line| Some(line.split_once(" = ")?.0)).chain(["Problem"]).collect();
+        let all = &build()["components"]["schemas"];
+        assert!(names.len() > 60 && all.as_object().unwrap().len() == names.len(), "a name is used twice");
+        assert!(names.into_iter().all(|name| all[name] != Value::Null), "{all}");
+        assert_eq!((BATCH_OPS_MAX, LIST_PAGE_MAX), (1000, 1000), "the schemas say so");
+    }
+
+    #[test]
+    fn every_route_is_described_in_full() {
+        let document = build();
+        let endpoints = FILES.iter().flat_map(|file| file.endpoints);
+        for endpoint in endpoints.filter(|endpoint| !is_empty_key(endpoint.route.path)) {
+            let route = &endpoint.route;
+            let name = format!("{} {}", route.method, route.path);
+            let path = route.path.replace("{*key}", "{key}");
+            let operation = &document["paths"][&path][route.method.to_ascii_lowercase()];
+            let responses = operation["responses"].as_object().unwrap();
+            assert!(responses.keys().any(|status| status.starts_with('2')), "{name} never succeeds");
+            for (status, response) in responses {
+                assert!(!response["description"].as_str().unwrap().is_empty(), "{name} {status}");
+                let bare = ["204", "304"].contains(&status.as_str());
+                let content = response["content"].as_object();
+                assert_eq!(content.is_none(), bare, "{name} {status} has no content type");
+                for (media, content) in content.into_iter().flatten() {
+                    assert!(content.get("schema").is_some(), "{name} {status} {media} has no schema");
+                    let refusal = status.starts_with(['4', '5']);
+                    assert_eq!(refusal, media == "application/problem+json", "{name} {status} {media}");
+                }
+            }
+            for parameter in operation["parameters"].as_array().unwrap() {
+                let told = ["name", "in", "description"].map(|member| parameter[member].as_str().unwrap_or_default());
+                assert!(told.iter().all(|text| !text.is_empty()), "{name}: {parameter}");
+                let schema = parameter["schema"].as_object().unwrap_or_else(|| panic!("{name}: {parameter}"));
+                assert!(!schema.is_empty() && parameter.get("example").is_some(), "{name}: {parameter}");
+            }
+            if endpoint.needs_body() {
+                let body = operation["requestBody"]["content"].as_object();
+                for (media, content) in body.unwrap_or_else(|| panic!("{name} has no request body")) {
+                    assert!(content.get("schema").is_some(), "{name} {media}");
+                    assert!(content.get("example").is_some(), "{name} {media} has no example");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn every_reference_leads_somewhere_and_every_name_is_unique() {
+        fn references(value: &Value, to: &mut BTreeSet<String>) {
+            match value {
+                Value::Object(members) => {
+                    to.extend(members.get("$ref").and_then(Value::as_str).map(str::to_owned));
+                    members.values().for_each(|member| references(member, to));
+                }
+                Value::Array(items) => items.iter().for_each(|item| references(item, to)),
+                Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+            }
+        }
+        let document = build();
+        let mut used = BTreeSet::new();
+        references(&document, &mut used);
+        for reference in &used {
+            let pointer = reference.strip_prefix('#').unwrap();
+            assert!(document.pointer(pointer).is_some(), "{reference}");
+        }
+        for name in document["components"]["schemas"].as_object().unwrap().keys() {
+            assert!(used.contains(&format!("#/components/schemas/{name}")), "{name} is not used");
+        }
+        let operations =
+            document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values());
+        let ids: Vec<_> = operations.map(|operation| operation["operationId"].as_str().unwrap()).collect();
+        assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
+    }
 }

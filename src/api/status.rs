@@ -4,13 +4,63 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 
+use crate::describe;
+use crate::describe::Content;
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::cluster::durability::LossView;
 use ringfort_node::diagnostics::doctor::Examination;
 use ringfort_node::diagnostics::status::Status;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::part::Drain;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || routing::get(healthz)),
+            || describe::plain(vec![(200, "The process lives", Content::Text)]),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", || {
+                routing::get(readyz)
+            }),
+            || {
+                describe::plain(vec![
+                    (200, "The node takes requests", Content::Text),
+                    (503, "The node drains; use another", Content::Problem),
+                ])
+            },
+        ),
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/metrics",
+                Need::Metrics,
+                "Counters for Prometheus; no token needed on loopback",
+                || routing::get(metrics),
+            ),
+            || describe::plain(vec![(200, "Counters in Prometheus' text format", Content::Text)]),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/status", Need::Observe, "This node in one view", || routing::get(status)),
+            || describe::plain(vec![(200, "The node in one view", Content::Json("Status"))]),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/doctor", Need::Observe, "Read and check everything stored", || routing::get(doctor)),
+            || {
+                describe::plain(vec![
+                    (200, "What was found", Content::Json("Examination")),
+                    (500, "The examination itself failed", Content::Problem),
+                ])
+            },
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// `GET /healthz`: the process answers.
 pub async fn healthz() -> &'static str {
@@ -66,3 +116,15 @@ pub async fn status(State(node): State<Node>) -> Json<Status> {
 pub async fn doctor(State(node): State<Node>) -> Result<Json<Examination>, Problem> {
     Ok(Json(node.examine().await?))
 }
+
+const SCHEMAS: &str = r#"
+Examination = { checks: [{ name: text, verdict: "ok" | "warn" | "fail", detail: text }], damaged: [{ bucket: text,
+    key: text, reason: text }] }
+Status = { node: count, name: text, cluster: text, release: text, commit: text, worker_pid: count,
+    serving: "yes" | "draining" | "recovering", addresses: [text], loopback_only: flag, uptime_s: count,
+    partitions: count, buckets: count, ring: { version: count, nodes: [count], moving: count, behind: count,
+    to_merge: count, merged_bytes: count }, control: { leader: count | null, term: count, applied: count,
+    generation: count, contact_ms: count | null }, survives: { machines: count, reason: text, next: text, page: text
+    }, alarms: [Alarm], disk: { free: count, total: count, reserve: count, index: count }, journal: { records: count,
+    groups: count, bytes: count, overlay_bytes: count } }
+"#;

@@ -6,14 +6,20 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
 use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT, PROGRAM_URL_BYTES_MAX, TASK_WAIT_MS_MAX};
 use ringfort_base::rng;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
@@ -28,6 +34,121 @@ use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
+
+const FENCED: describe::Answer =
+    (409, "`fenced`: the try is over, so stop its work; `fence` is the latest one", Content::Problem);
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/tasks", Need::Observe, "All tasks, with their next and last run", || {
+                routing::get(list)
+            }),
+            || describe::plain(vec![(200, "All tasks by name", Content::Json("Tasks"))]),
+        ),
+        Endpoint::new(Route::new("GET", "/v1/tasks/{name}", Need::Observe, "One task", || routing::get(show)), || {
+            of_task(&[(200, "The task", Content::Json("Task"))])
+        }),
+        Endpoint::new(
+            Route::new("PUT", "/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", || {
+                routing::put(define)
+            }),
+            || describe::made("TaskDefinition", "Task", json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" })),
+        ),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/tasks/{name}", Need::Operate, "Remove a task", || routing::delete(remove)),
+            describe::removed,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", || {
+                routing::get(runs)
+            }),
+            || Described {
+                parameters: vec![
+                    describe::query("before", "`next` of the page before", schema::of("text"), "000000000000002a"),
+                    describe::query(
+                        "limit",
+                        "Rows of a page",
+                        json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX }),
+                        100,
+                    ),
+                ],
+                ..of_task(&[(200, "The latest row first", Content::Json("Runs"))])
+            },
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/run", Need::Operate, "Start a run now", || routing::post(act)),
+            || {
+                describe_change(&[
+                    (200, "The task", Content::Json("Task")),
+                    (409, "It cannot begin a run now", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", || routing::post(act)),
+            || {
+                describe_change(&[
+                    (200, "The task", Content::Json("Task")),
+                    (409, "It cannot begin a run now", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/resume", Need::Operate, "End a pause", || routing::post(act)),
+            || {
+                describe_change(&[
+                    (200, "The task", Content::Json("Task")),
+                    (409, "It cannot begin a run now", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", || {
+                routing::post(take)
+            }),
+            describe_take,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", || routing::post(beat)),
+            || {
+                with_body(
+                    "TaskBeat",
+                    json!({ "fence": 7 }),
+                    &[(200, "The try goes on", Content::Json("Lease")), FENCED],
+                )
+            },
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/tasks/{name}/done", Need::Data, "Report the end of a try", || routing::post(done)),
+            || {
+                let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
+                with_body("TaskReport", example, &[(204, "Recorded, now or before", Content::Nothing), FENCED])
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/programs", Need::Observe, "Programs that send heartbeats", || {
+                routing::get(programs)
+            }),
+            || describe::plain(vec![(200, "All programs by name", Content::Json("Programs"))]),
+        ),
+        Endpoint::new(
+            Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || {
+                routing::put(beat_program)
+            }),
+            || {
+                let renewed = (200, "Its life, and the fences of its tries by task", Content::Json("ProgramLease"));
+                let taken = (409, "`name_taken`: another process has this name", Content::Problem);
+                with_body("ProgramBeat", json!({ "patience": "10s" }), &[renewed, taken])
+            },
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -187,3 +308,67 @@ pub async fn beat_program(
     let (good_for_ms, fences) = node.tasks().beat_program(life, url, is_new).await?;
     Ok(Json(json!({ "life": text, "good_for_ms": good_for_ms, "fences": fences })))
 }
+
+fn of_task(responses: &[describe::Answer]) -> Described {
+    let refusals = [
+        (400, "The request is not understood", Content::Problem),
+        (404, "There is no such task", Content::Problem),
+        (422, "A field or parameter is unknown or out of range", Content::Problem),
+    ];
+    describe::plain([&refusals, responses].concat())
+}
+
+fn describe_change(responses: &[describe::Answer]) -> Described {
+    let failures = describe::removed().responses.into_iter().filter(|(status, ..)| *status >= 500);
+    of_task(&failures.chain(responses.iter().copied()).collect::<Vec<_>>())
+}
+
+fn describe_take() -> Described {
+    let mut life =
+        describe::query("as", "The `life` of the program", schema::of("text"), "3f9c0a1b2c3d4e5f.10000.worker");
+    life.as_object_mut().map(|life| life.insert("required".to_owned(), true.into()));
+    let parameters = vec![
+        life,
+        describe::query("wait", "How long to wait for a try, at most 60s", schema::of("duration"), "1s"),
+        describe::query(
+            "create",
+            "Makes a task that always runs, where there is none",
+            schema::of("\"always\""),
+            "always",
+        ),
+    ];
+    let responses = [
+        (200, "The try is the caller's", Content::Json("Lease")),
+        (204, "There is nothing to do; ask again", Content::Nothing),
+        (409, "The task is not for workers, or another process has the program's name", Content::Problem),
+    ];
+    Described { parameters, ..describe_change(&responses) }
+}
+
+fn with_body(schema: &'static str, example: Value, responses: &[describe::Answer]) -> Described {
+    let mut described = describe::made(schema, "", example);
+    described.responses.retain(|(status, ..)| *status >= 400);
+    described.responses.extend(of_task(responses).responses);
+    described
+}
+
+const SCHEMAS: &str = r#"
+Lease = { tick: time, fence: positive, try: positive, good_for_ms: count }
+ProgramBeat = { life?: text | null, patience?: duration | null, url?: text | null }
+ProgramLease = { life: text, good_for_ms: count, fences: { *: positive } }
+Programs = { programs: [{ name: text, node: text, url: text | null, patience: duration, state: "up" | "silent",
+    silent_ms: count, tasks: [text] }] }
+Run = { tick: time, ticks: count, last_tick: time, by_hand: flag, by: text | null, fence: positive | null,
+    try: positive | null, taken_over_from: text | null, began: time | null, ended: time | null, took_ms: count | null,
+    outcome: "ok" | "failed" | "unknown" | "missed" | "skipped" | null, note: text }
+Runs = { runs: [Run; ..1000], next: text | null, incomplete: text | null }
+Task = { name: bucket_name, definition: TaskDefinition, schedule: text,
+    state: "running" | "retrying" | "due" | "paused" | "idle", paused: flag, next: time | null, run: Run | null,
+    last: Run | null }
+TaskBeat = { fence: count }
+TaskDefinition = { every?: duration | null, cron?: text | null, zone?: text | null, always?: flag,
+    on?: "one" | "each" | null, call?: text | null, late?: duration | null, overlap?: "skip" | "wait" | null,
+    tries?: positive | null, limit?: duration | null }
+TaskReport = { fence: count, outcome: "ok" | "failed" | "unknown", note?: text | null }
+Tasks = { tasks: [Task] }
+"#;

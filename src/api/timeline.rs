@@ -3,15 +3,42 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
+use axum::routing;
+use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::schema;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::diagnostics::alarms::AllAlarms;
 use ringfort_node::diagnostics::timeline::{Filter, TimelineView};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::event::KINDS;
 use ringfort_proto::diagnostics::event::Kind;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/timeline", Need::Observe, "What changed, each with what it follows from", || {
+                routing::get(timeline)
+            }),
+            describe_timeline,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", || {
+                routing::get(alarms)
+            }),
+            || describe::plain(vec![(200, "What is wrong, each with who tells it", Content::Json("Alarms"))]),
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// `GET /v1/alarms`.
 pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
@@ -45,3 +72,31 @@ fn instant(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
     let read = query.text(name)?.filter(|text| !text.is_empty()).map(Filter::instant).transpose();
     read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
 }
+
+fn describe_timeline() -> Described {
+    let kinds: Vec<&str> = KINDS.iter().map(|kind| kind.name()).collect();
+    let parameters = vec![
+        describe::query("since", "From this time on, or from so long ago", schema::of("text"), "2h"),
+        describe::query("until", "Up to this time, or so long ago", schema::of("text"), "1h"),
+        describe::query("node", "Only what is about this node, or what it alone tells", schema::of("count"), 1),
+        describe::query("kind", "Only of this kind", json!({ "enum": kinds }), "alarm_raised"),
+        describe::query(
+            "limit",
+            "Entries at most, the newest ones",
+            json!({ "type": "integer", "minimum": 1, "maximum": TIMELINE_PAGE_MAX }),
+            100,
+        ),
+    ];
+    let responses = vec![
+        (200, "What changed, oldest first, each with what it follows from", Content::Json("Timeline")),
+        (400, "A parameter is unknown or bad", Content::Problem),
+    ];
+    Described { parameters, ..describe::plain(responses) }
+}
+
+const SCHEMAS: &str = r#"
+Alarm = { code: alarm_code, severity: "warning" | "critical", text: text, cause: text, to_do: text, subject: text,
+    node: integer | null, said_by: integer | null, since: time, follows_from: text | null, follow: count }
+Alarms = { alarms: [{ alarm: Alarm, told_by: [count] }], unanswered: { *: text } }
+Timeline = { entries: [TimelineEntry], more: flag, unanswered: { *: text } }
+"#;

@@ -4,12 +4,21 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::routing;
 use axum::{Extension, Json};
 use futures_util::stream;
+use serde_json::Value;
+use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
 use ringfort_http::{body, lines, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
@@ -20,6 +29,31 @@ use ringfort_node::kv::import::ImportOptions;
 use ringfort_node::kv::import::row_write::ExistingRow;
 use ringfort_node::kv::import::rows::{Format, Shape};
 use ringfort_node::kv::import::text::Encoding;
+use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("POST", "/v1/buckets/{name}/import", Need::Data, "Import CSV or NDJSON; repeatable", || {
+                routing::post(import)
+            })
+            .touching(Touches::Bucket),
+            describe_import,
+        ),
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/buckets/{name}/export",
+                Need::ReadData,
+                "Export as NDJSON or CSV, in key order",
+                || routing::get(export),
+            )
+            .touching(Touches::Keys),
+            describe_export,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
@@ -151,3 +185,70 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     ];
     std::future::ready(Ok((headers, body).into_response())).await
 }
+
+fn describe_import() -> Described {
+    let parameters = vec![
+        describe::query("key", "The field whose text is the key", describe::text(1024), "icao"),
+        describe::query(
+            "format",
+            "How rows are written, where the content type does not say",
+            json!({ "enum": ["csv", "ndjson"] }),
+            "csv",
+        ),
+        describe::query(
+            "existing",
+            "What happens to keys that have a value",
+            json!({ "enum": ["replace", "keep"] }),
+            "replace",
+        ),
+        describe::query(
+            "encoding",
+            "How letters are written, where the file has no mark",
+            describe::text(64),
+            "windows-1252",
+        ),
+        describe::query("separator", "What stands between columns: one character, or `tab`", describe::text(3), "tab"),
+    ];
+    let rows = || json!({ "type": "string" });
+    let contents = [
+        ("application/x-ndjson", rows(), json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n")),
+        ("text/csv", rows(), json!("icao,iata\nEDDF,FRA\n")),
+    ];
+    let mut responses = describe::made("", "ImportReport", Value::Null).responses;
+    responses.retain(|(status, ..)| ![201, 413].contains(status));
+    responses.push((207, "Some rows are stored, and some were rejected", Content::Json("ImportReport")));
+    responses.push((415, "This is a form, not a file", Content::Problem));
+    Described { parameters, body: describe::body(false, &contents), responses }
+}
+
+fn describe_export() -> Described {
+    let format = json!({ "enum": ["ndjson", "csv"] });
+    let responses = vec![
+        (200, "All rows in key order; without its last chunk it is not all", Content::Rows),
+        (400, "A parameter is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (422, "A value cannot be a row of CSV", Content::Problem),
+    ];
+    let parameters = vec![
+        describe::query("format", "How rows are written", format, "ndjson"),
+        describe::query("prefix", "Only keys that begin so", describe::text(KEY_BYTES_MAX), "ED"),
+        describe::query(
+            "for",
+            "Write CSV that a spreadsheet leaves as it is",
+            json!({ "enum": ["spreadsheet"] }),
+            "spreadsheet",
+        ),
+        describe::query(
+            "separator",
+            "What stands between columns of CSV: one character, or `tab`",
+            describe::text(3),
+            "tab",
+        ),
+    ];
+    Described { parameters, body: None, responses }
+}
+
+const SCHEMAS: &str = r"
+ImportReport = { bucket: text, bucket_made: flag, rows: count, stored: count, unchanged: count, rejected: count,
+    replaced: count, expired: count, errors: [{ line: count, column: count, reason: text }], notes: [text] }
+";

@@ -2,16 +2,67 @@
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
+use axum::routing;
 use axum::{Extension, Json};
+use serde_json::json;
 
+use crate::describe;
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::update::Order;
 use ringfort_node::update::view::UpdateView;
+use ringfort_proto::access::scope::Need;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/update",
+                Need::Observe,
+                "Which release runs where, and how the last update stands",
+                || routing::get(show),
+            ),
+            || describe::plain(vec![(200, "`update` is null before the first one", Content::Json("Update"))]),
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/update",
+                Need::Admin,
+                "Update all machines to this signed release, one by one",
+                || routing::post(apply),
+            ),
+            describe_release,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/update/{order}",
+                Need::Admin,
+                "Order something of the update, or fetch one",
+                || routing::post(order),
+            ),
+            || {
+                describe::plain(vec![
+                    (200, "How the update stands now", Content::Json("Update")),
+                    (404, "There is no such order", Content::Problem),
+                    (409, "It does not fit how the update stands", Content::Problem),
+                    (422, "The vendor is not reached, or its release is not taken", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+    ],
+    schemas: SCHEMAS,
+};
 
 /// `GET /v1/update`.
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
@@ -45,3 +96,22 @@ pub async fn order(
     let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", known))?;
     Ok(Json(node.order_update(&caller, order).await?))
 }
+
+fn describe_release() -> Described {
+    let parameters =
+        vec![describe::query("wait", "Take it in, and let it wait for `resume`", json!({ "type": "boolean" }), true)];
+    let file = [("application/gzip", json!({ "type": "string", "format": "binary" }), json!(""))];
+    let responses = vec![
+        (202, "The machines get it, and restart one after the other", Content::Json("Update")),
+        (409, "It is no update for this cluster, or another one is on its way", Content::Problem),
+        (422, "It is no release that this machine takes", Content::Problem),
+    ];
+    Described { parameters, body: describe::body(true, &file), responses }
+}
+
+const SCHEMAS: &str = r#"
+Update = { release: text, formats: text, asks_vendor: flag, update: { release: text, before: text, begun: time,
+    state: "waiting" | "going" | "stopped" | "complete" | "finished", waits_for: text | null, seconds_left: count, machines: [{ id: count,
+    name: text, release: text, state: "preparing" | "ready" | "restarting" | "updated" | "failed",
+    away_ms: count | null, failed_requests: count | null, reason: text | null }] } | null }
+"#;

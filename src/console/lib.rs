@@ -124,7 +124,7 @@ static ROUTES: &[Route] = &[
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
     Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),
     Route::new("POST", tasks::ACTION, Need::Operate, "Run a task now, pause or resume it", || post(tasks::act)),
-    Route::new("GET", live::PATH, Need::Observe, "Events that keep an open page live", || get(live::stream)),
+    Route::new("GET", page::LIVE_PATH, Need::Observe, "Events that keep an open page live", || get(live::stream)),
     Route::new("GET", "/sign-in", Need::Nothing, "The way in", || get(login::ask)),
     Route::new("POST", "/sign-in", Need::Nothing, "Sign in with name and password", || post(login::sign_in)),
     Route::new("GET", login::LINK, Need::Nothing, "Sign in with a one-time link", || get(login::open_link)),
@@ -214,7 +214,7 @@ static ROUTES: &[Route] = &[
 
 /// What is served to browsers.
 #[must_use]
-pub fn face() -> RouteSet {
+pub fn route_set() -> RouteSet {
     RouteSet { rows: ROUTES, layers, refuse: page::refuse_at_the_gate, under: "/" }
 }
 

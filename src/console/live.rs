@@ -30,9 +30,6 @@ use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::series::Range;
 use ringfort_proto::access::scope::Need;
 
-/// Where it is.
-pub const PATH: &str = "/live";
-
 /// How long a browser waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;
 

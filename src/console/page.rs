@@ -21,7 +21,7 @@ use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
-use crate::{live, show};
+use crate::show;
 use ringfort_http::gate::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -35,6 +35,9 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::Alarm;
 use ringfort_proto::diagnostics::alarm::code::Severity;
+
+/// Where a page gets the events that keep it live.
+pub const LIVE_PATH: &str = "/live";
 
 /// A page's answer.
 pub type Answer = Result<Response, Refused>;
@@ -254,7 +257,7 @@ impl Page {
             observes,
             theme: visit.theme,
             here: visit.here.clone(),
-            live: live::PATH.to_owned(),
+            live: LIVE_PATH.to_owned(),
             survives: node.survives(),
             alarms: if observes { node.alarms() } else { Vec::new() },
         }

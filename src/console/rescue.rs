@@ -64,7 +64,7 @@ static ROUTES: &[Route<Rescue>] = &[
 
 /// What is served to browsers.
 #[must_use]
-pub fn face() -> RouteSet {
+pub fn route_set() -> RouteSet {
     RouteSet {
         rows: ROUTES,
         layers: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), wrap_response)),

@@ -21,7 +21,8 @@ use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_proto::access::scope::Need;
 
-/// One row of the table. `S` is the door of its handlers: a node, or the rescue console of one.
+/// One row of the table. `S` is the state of its handlers: a node, or the rescue console of one.
+#[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// The method; `HEAD` goes with `GET`.
     pub method: &'static str,

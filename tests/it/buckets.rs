@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use ringfort::api::endpoint;
 use ringfort::api::routes;
-use ringfort::api::routes::ROUTES;
 use ringfort::cli::client::Client;
 use ringfort::http::route::Route;
 use ringfort::proto::access::scope::{Need, Scope};
@@ -292,7 +292,7 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
     for scope in Scope::ALL {
         by_scope.push((scope, node.client(&scope.name().replace(':', "-"), &[scope.name()]).await));
     }
-    for route in ROUTES {
+    for route in routes::route_set().rows {
         let named = format!("{} {}", route.method, route.path);
         let open = matches!(route.need, Need::Nothing | Need::Metrics);
         let status = knock(&client(&url, None), route).await.status;
@@ -343,7 +343,7 @@ async fn what_the_node_says_of_itself_is_so() {
             }
         }
     }
-    let served = ROUTES.iter().filter(|route| !routes::is_empty_key(route.path));
+    let served = routes::route_set().rows.iter().filter(|route| !endpoint::is_empty_key(route.path));
     let served: BTreeSet<_> =
         served.map(|route| format!("{} {}", route.method, route.path.replace("{*key}", "{key}"))).collect();
     assert_eq!(described, served);

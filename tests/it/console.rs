@@ -82,7 +82,7 @@ async fn start(dir: &tempfile::TempDir) -> Node {
 
 /// Every page without a parameter in its path, by the table of rows, and some with one.
 fn pages() -> Vec<&'static str> {
-    let rows = console::face().rows.iter();
+    let rows = console::route_set().rows.iter();
     let plain = rows.filter(|row| row.method == "GET" && !row.path.contains('{') && row.path != "/live");
     let mut pages: Vec<&str> = plain.map(|row| row.path).collect();
     pages.extend([

@@ -162,7 +162,7 @@ fn offers(html: &str) -> BTreeSet<(&'static str, String)> {
 async fn no_page_offers_people_what_they_may_not() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
-    let rows: Vec<&'static Route> = app::faces().iter().flat_map(|face| face.rows).collect();
+    let rows: Vec<&'static Route> = app::route_sets().iter().flat_map(|face| face.rows).collect();
     let pages = [
         "/",
         "/members",

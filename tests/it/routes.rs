@@ -365,7 +365,7 @@ async fn nothing_gets_through_any_route_that_must_not() {
     let dir = tempfile::tempdir().unwrap();
     let opened = sign_in::open(dir.path()).await;
     let node = opened.node.clone();
-    let faces = app::faces();
+    let faces = app::route_sets();
     let of_face = |face: &RouteSet| {
         let for_browsers = face.under != "/v1/";
         face.rows.iter().map(move |route| Row { route, for_browsers }).collect::<Vec<_>>()
@@ -465,7 +465,7 @@ const OF_A_BROWSER: &[&str] =
 
 #[test]
 fn whatever_a_button_changes_a_token_can_change_too() {
-    let (pages, api) = (console::face().rows, api::routes::ROUTES);
+    let (pages, api) = (console::route_set().rows, api::routes::route_set().rows);
     let buttons: Vec<&Route> = pages.iter().filter(|row| row.method != "GET").collect();
     for button in &buttons {
         if OF_A_BROWSER.contains(&button.path) {

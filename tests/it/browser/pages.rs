@@ -104,7 +104,7 @@ fn serves(row: &str, path: &str) -> bool {
 
 #[test]
 fn no_page_is_forgotten() {
-    let face = console::face();
+    let face = console::route_set();
     let rows: Vec<&str> = face.rows.iter().filter(|row| row.method == "GET").map(|row| row.path).collect();
     // What is served under a fixed path is not the page of a bucket of that name.
     let row_of = |path: &str| {

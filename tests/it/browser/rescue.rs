@@ -40,7 +40,7 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
         ("rescue-logs-wrong", "/logs?since=yesterday"),
         ("rescue-disk", "/disk"),
     ];
-    let rows = rescue::face().rows.iter().filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
+    let rows = rescue::route_set().rows.iter().filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
     for row in rows.map(|row| row.path.replace("{id}", "")) {
         let looked_at = pages.iter().any(|(_, path)| path.starts_with(&*row)) || row == "/sign-in";
         assert!(looked_at, "{row} is a page that nobody looks at");

@@ -1,4 +1,4 @@
-//! What documents and parameters look like. `schemas.txt` has every document in a short notation, of which this makes JSON
+//! What documents and parameters look like. Each file of routes has its documents in a short notation, of which this makes JSON
 //! Schema: `{ name: text, ttl?: duration | null }` is an object with these fields and no others, of which `ttl` may be
 //! missing; with `..` it may have others, `{ *: text }` has any names. `[text; ..16]` is a list of 16 at the most, `"a" |
 //! "b"` a choice. A name in capitals is another document; the other words are below.
@@ -14,7 +14,6 @@ use ringfort_proto::diagnostics::alarm::code::CODES;
 use ringfort_proto::diagnostics::crash::Kind;
 use ringfort_proto::diagnostics::logline::Level;
 
-const DOCUMENTS: &str = include_str!("schemas.txt");
 const NAME: &str = "^[A-Za-z0-9._@-]([A-Za-z0-9._@ -]*[A-Za-z0-9._@-])?$";
 
 /// A schema of the components.
@@ -54,10 +53,12 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
 }
 
 /// All documents by name.
-pub fn all() -> Value {
-    let (mut all, mut rest) = (Map::new(), Notation(DOCUMENTS));
-    while let Some(schema) = Some(rest.word()).filter(|name| !name.is_empty() && rest.takes("=")) {
-        all.insert(schema.to_owned(), rest.choice().unwrap_or_default());
+pub fn all<'t>(texts: impl Iterator<Item = &'t str>) -> Value {
+    let mut all = Map::new();
+    for mut rest in texts.map(Notation) {
+        while let Some(schema) = Some(rest.word()).filter(|name| !name.is_empty() && rest.takes("=")) {
+            all.insert(schema.to_owned(), rest.choice().unwrap_or_default());
+        }
     }
     Value::Object(all)
 }
@@ -217,17 +218,7 @@ impl<'t> Notation<'t> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{DOCUMENTS, all, of};
-    use ringfort_base::limits::{BATCH_OPS_MAX, LIST_PAGE_MAX};
-
-    #[test]
-    fn every_document_is_read_to_its_end() {
-        let names = DOCUMENTS.lines().filter_map(|line| line.split_once(" = ").filter(|_| !line.starts_with(' ')));
-        let all = all();
-        assert!(names.clone().count() > 60 && all.as_object().unwrap().len() == names.clone().count());
-        assert!(names.into_iter().all(|(name, _)| all[name] != Value::Null), "{all}");
-        assert_eq!((BATCH_OPS_MAX, LIST_PAGE_MAX), (1000, 1000), "schemas.txt says so");
-    }
+    use super::of;
 
     #[test]
     fn the_notation_means_what_it_says() {

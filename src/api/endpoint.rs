@@ -1,0 +1,40 @@
+//! What a file of handlers declares: each route's row with its OpenAPI text, and the schemas of its documents.
+
+use crate::describe::Described;
+use ringfort_http::route::Route;
+
+/// The routes of one file. [`crate::routes`] lists these.
+pub(crate) struct Routes {
+    pub(crate) endpoints: &'static [Endpoint],
+    /// `Name = …` in the notation of [`crate::schema`]. Any route may refer to any name.
+    pub(crate) schemas: &'static str,
+}
+
+pub(crate) struct Endpoint {
+    pub(crate) route: Route,
+    pub(crate) describe: fn() -> Described,
+    /// A `PUT` or `POST` must describe a body, unless this is false.
+    #[cfg_attr(not(test), expect(dead_code, reason = "the test of the document reads it"))]
+    takes_body: bool,
+}
+
+impl Endpoint {
+    pub(crate) const fn new(route: Route, describe: fn() -> Described) -> Self {
+        Self { route, describe, takes_body: true }
+    }
+
+    pub(crate) const fn without_body(self) -> Self {
+        Self { takes_body: false, ..self }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn needs_body(&self) -> bool {
+        self.takes_body && ["PUT", "POST"].contains(&self.route.method)
+    }
+}
+
+/// Whether only the router knows this path: it is another one with an empty key.
+#[must_use]
+pub fn is_empty_key(path: &str) -> bool {
+    path.ends_with("/{bucket}/")
+}
