@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use tokio::runtime;
 use tokio::signal::unix;
@@ -14,7 +15,7 @@ use ringfort_api::routes;
 use ringfort_base::allocator;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{PanicRecord, Stage};
-use ringfort_base::limits::{RUNTIME_BEAT, TIMELINE_STOP};
+use ringfort_base::limits::RUNTIME_BEAT;
 use ringfort_base::{exit, file_size, flight, memory, pulse, time};
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
@@ -42,6 +43,9 @@ mod reload;
 mod rescue;
 
 use reload::{Live, SetLog};
+
+/// How long a stop waits for its entry: a disk that hangs must not keep a machine up.
+const TIMELINE_STOP: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the status to end with.
 #[must_use]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use ringfort_base::limits::{SIGN_IN_LINK_TTL, SIGN_IN_LINK_TTL_MAX};
+use ringfort_base::limits::SIGN_IN_LINK_TTL;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{listen, time};
 use ringfort_http::gate::Peer;
@@ -25,6 +25,9 @@ use ringfort_node::access::Caller;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::access::scope::Scope;
+
+/// The longest that may be asked for.
+const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[

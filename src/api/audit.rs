@@ -9,7 +9,6 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
-use ringfort_base::limits::AUDIT_PAGE_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
@@ -17,6 +16,9 @@ use ringfort_node::Node;
 use ringfort_node::access::audit::AuditPage;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::access::scope::Need;
+
+/// Entries of one page of the audit.
+const AUDIT_PAGE_MAX: usize = 1000;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(

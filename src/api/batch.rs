@@ -20,7 +20,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{BATCH_ANSWER_BYTES_MAX, BATCH_BYTES_MAX, BATCH_OPS_MAX, VALUE_BYTES_MAX};
+use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -33,6 +33,13 @@ use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+
+/// Bytes of a batch request: sixteen largest values with their base64 and JSON around them would not fit, 5 do.
+const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Bytes of values in the answer of one batch: a thousand largest values would be gigabytes.
+const BATCH_ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Operations of one batch.
+pub(crate) const BATCH_OPS_MAX: usize = 1000;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -322,8 +329,8 @@ BatchAnswers = { results: [{ status: 200, content_type: text, context?: text, et
 
 #[cfg(test)]
 mod tests {
+    use super::BATCH_OPS_MAX;
     use super::{Batch, read_document};
-    use ringfort_base::limits::BATCH_OPS_MAX;
     use ringfort_http::body;
 
     fn document(count: usize, last: &str) -> String {

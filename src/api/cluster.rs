@@ -14,7 +14,6 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::INVITE_TTL;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -24,6 +23,9 @@ use ringfort_node::access::Caller;
 use ringfort_node::cluster::plan::{PartView, Removal};
 use ringfort_node::diagnostics::blackbox::last_minutes::InsideView;
 use ringfort_proto::access::scope::Need;
+
+/// How long an invite opens the cluster where nothing else is said: a working day and a night.
+const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[

@@ -14,7 +14,7 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_PAGE_MAX, VALUE_BYTES_MAX};
+use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_base::{codec, time};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -32,6 +32,9 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_proto::kv::rows::Way;
+
+/// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
 /// A value's path, as axum matches it.
 const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";

@@ -2,6 +2,7 @@
 //! changes what is logged for a time.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
@@ -18,7 +19,6 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::limits::BOOK_PAGE_LINES_MAX;
-use ringfort_base::limits::LOG_FOLLOW_EVERY;
 use ringfort_base::limits::LOG_PAGE_LINES;
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_http::problem::Problem;
@@ -32,6 +32,9 @@ use ringfort_node::kv::admission::Permit;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::logline::filter::{Filter, SearchError};
 use ringfort_proto::diagnostics::logline::{Key, Level};
+
+/// Between two looks at the other nodes for who follows their log.
+const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[

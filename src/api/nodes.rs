@@ -1,5 +1,7 @@
 //! `/v1/nodes`: where a device may go.
 
+use std::time::Duration;
+
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -11,7 +13,6 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::NAME_BYTES_MAX;
-use ringfort_base::limits::NODES_FRESH;
 use ringfort_base::{checksum, codec};
 use ringfort_http::etag;
 use ringfort_http::problem::Problem;
@@ -21,6 +22,9 @@ use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_proto::access::scope::Need;
+
+/// How long a device may keep the list of nodes: nodes come and go in minutes, and a cache in front should help.
+const NODES_FRESH: Duration = Duration::from_secs(5);
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(

@@ -15,7 +15,6 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::HANDOFF_PAUSE;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
@@ -27,6 +26,9 @@ use ringfort_node::cluster::plan::PlansView;
 use ringfort_node::cluster::repair::view::Convergence;
 use ringfort_node::cluster::ring::RingView;
 use ringfort_proto::access::scope::Need;
+
+/// How long handoff is paused where nobody says: a busy hour.
+const HANDOFF_PAUSE: Duration = Duration::from_secs(3600);
 
 /// Where a key is, as axum matches it.
 const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";

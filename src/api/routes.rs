@@ -74,7 +74,7 @@ async fn document() -> Json<Value> {
 
 #[cfg(test)]
 mod tests {
-    use ringfort_base::limits::BATCH_OPS_MAX;
+    use crate::batch::BATCH_OPS_MAX;
     use ringfort_base::limits::LIST_PAGE_MAX;
     use std::collections::BTreeSet;
 

@@ -15,7 +15,7 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
-use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT, PROGRAM_URL_BYTES_MAX, TASK_WAIT_MS_MAX};
+use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
 use ringfort_base::rng;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -34,6 +34,11 @@ use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
+
+/// The longest `wait` of a worker: proxies end quiet requests after about this time.
+const TASK_WAIT_MS_MAX: u64 = 60_000;
+/// Bytes of the URL that a program gives for itself: the list of all programs fits into one message.
+const PROGRAM_URL_BYTES_MAX: usize = 256;
 
 const FENCED: describe::Answer =
     (409, "`fenced`: the try is over, so stop its work; `fence` is the latest one", Content::Problem);

@@ -2,13 +2,14 @@
 //! anything is invalid, the old configuration stays in force. The node's own certificate is also checked without a
 //! reload, because addresses change and time passes.
 
+use std::time::Duration;
+
 use rustls::pki_types::CertificateDer;
 use tokio::signal::unix;
 use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
-use ringfort_base::limits::CERTIFICATE_CHECK_EVERY;
 use ringfort_base::{redact, time};
 use ringfort_cli::place::RunArguments;
 use ringfort_config::Config;
@@ -18,6 +19,9 @@ use ringfort_node::access::Caller;
 use ringfort_node::access::certificate;
 use ringfort_node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
 use ringfort_node::settings::{ConfigEntry, ReloadRequest, Reloaded, Settings};
+
+/// How often it is looked at whether the server certificate still fits: an address by DHCP is shown soon after.
+const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Changes what is logged.
 pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;

@@ -4,7 +4,9 @@ use std::io;
 
 use rustix::process::{Resource, getrlimit};
 
-use crate::limits::FILE_BYTES_NEEDED;
+/// Bytes that a file of ours may have to have: tables of the index and its journal have 64 MiB, segments of the journal 32, and
+/// what is written before it is split is somewhat more.
+const FILE_BYTES_NEEDED: u64 = 128 * 1024 * 1024;
 
 /// What is to be done about it.
 const TO_DO: &str = "set LimitFSIZE=infinity in its unit (`ulimit -f unlimited` in a shell) and start it again";
@@ -46,7 +48,7 @@ mod tests {
 
     use rustix::io::Errno;
 
-    use crate::limits::FILE_BYTES_NEEDED;
+    use super::FILE_BYTES_NEEDED;
 
     #[test]
     fn only_a_limit_below_what_is_needed_keeps_a_node_from_running() {

@@ -19,10 +19,15 @@ use rustix::io::FdFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_EVENT_BYTES, DECK_LOG_BYTES, DECK_SAID_BYTES};
+use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_SAID_BYTES};
 use crate::{codec, memory};
 
 pub mod supervisor_log;
+
+/// Bytes of the ring with the last lines of the log: a hundred long ones.
+const DECK_LOG_BYTES: u64 = 128 * 1024;
+/// Bytes of the ring with the last events.
+const DECK_EVENT_BYTES: u64 = 16 * 1024;
 
 /// Names the descriptor to the worker.
 pub const DECK: &str = "RINGFORT_DECK";
@@ -476,8 +481,9 @@ pub fn cut(mut text: String, max: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::DECK_LOG_BYTES;
     use super::{Beats, Board, CONTEXT, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make, word};
-    use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_LOG_BYTES};
+    use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
 
     pub(super) fn pair() -> (CrashBuffer, Board) {

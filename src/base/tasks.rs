@@ -8,12 +8,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::limits::TASK_SAMPLES;
 use crate::time;
 
 mod meter;
 
 pub use meter::{Caught, Metered};
+
+/// Looks that are remembered: the last minute.
+const TASK_SAMPLES: usize = 13;
 
 /// What becomes of a task that fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

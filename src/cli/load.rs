@@ -16,7 +16,8 @@ use crate::load::tally::{Tally, Verdict, milliseconds};
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{LOAD_CONNECTIONS_MAX, LOAD_DEVICES_MAX, LOAD_RATE_MAX, LOAD_SECONDS_MAX, VALUE_BYTES_MAX};
+use ringfort_base::limits::CONNECTIONS_MAX;
+use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, rng, time};
 
 mod fill;
@@ -24,6 +25,15 @@ mod lanes;
 mod plan;
 mod tally;
 mod timer;
+
+/// Requests a second that a load run may ask for: more than two of the fastest machines would exchange.
+const LOAD_RATE_MAX: u32 = 1_000_000;
+/// Seconds of a load run: a day, the longest cycle of a site.
+const LOAD_SECONDS_MAX: u64 = 24 * 3600;
+/// Connections of a load run: as many as a node serves at once.
+const LOAD_CONNECTIONS_MAX: usize = CONNECTIONS_MAX;
+/// Simulated devices: ids of twelve digits still fit a key many times over.
+const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
 /// Random bytes from which values are cut, beyond the size of one: enough starts that values differ.
 const POOL_BYTES: usize = 64 * 1024;

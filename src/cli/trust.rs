@@ -16,7 +16,9 @@ use sha2::{Digest, Sha256};
 use crate::output::Failure;
 use crate::secret;
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::AUTHORITIES_BYTES_MAX;
+
+/// Bytes of the authorities that a client is given: the whole list of a Linux distribution is 220 KiB.
+const AUTHORITIES_BYTES_MAX: usize = 1024 * 1024;
 
 /// Bytes of a SHA-256.
 const DIGEST_BYTES: usize = 32;

@@ -8,7 +8,9 @@ use toml_edit::Item;
 use crate::ConfigError;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
-use ringfort_base::limits::CONFIG_BYTES_MAX;
+
+/// Bytes of a configuration file; the longest honest one has a few thousand.
+const CONFIG_BYTES_MAX: usize = 256 * 1024;
 
 pub(super) fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);

@@ -7,7 +7,6 @@ use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::show;
-use ringfort_base::limits::PAGE_KEY_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::{path, query};
@@ -26,6 +25,10 @@ pub mod snippets;
 pub mod upload;
 pub mod value;
 pub mod wizard;
+
+/// Bytes that the page of one key has for what depends on the key: addresses, values, editor. What every page loads and
+/// the frame of this one take about 75 KiB of the 150 KiB that a page may weigh.
+const PAGE_KEY_BYTES_MAX: usize = 72 * 1024;
 
 /// The paths of these pages, as axum matches them.
 pub const BUCKETS: &str = "/data";

@@ -9,13 +9,16 @@ use axum::response::{IntoResponse, Response};
 
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
-use ringfort_base::limits::{LOG_ROWS_MAX, LOG_SHOWN_BYTES_MAX};
+use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_node::diagnostics::logs::merged::{LineView, LogPage, SilentView};
 use ringfort_proto::diagnostics::logline::{Level, text};
+
+/// Bytes of a line's message, and of what stands behind it, on the console; the rest is in the download.
+const LOG_SHOWN_BYTES_MAX: usize = 400;
 
 /// The page.
 pub const LOGS: &str = "/logs";

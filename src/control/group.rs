@@ -23,10 +23,7 @@ use crate::snapshot::Writer;
 use crate::types::{Ballot, Id, Members, Types};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_LEASE_INNER, CONTROL_LOG_KEEP, CONTROL_PIECE_BYTES,
-    CONTROL_PIECE_WAIT, CONTROL_PROPOSALS_MAX, CONTROL_SNAPSHOT_BYTES, CONTROL_VOTE_WAIT,
-};
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_LEASE};
 use ringfort_base::{exit, rng, tasks, time};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control::election::ElectionTimer;
@@ -41,6 +38,23 @@ mod vote_guard;
 
 #[cfg(test)]
 mod tests;
+
+/// Bytes of the control journal after which a snapshot replaces it.
+const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
+/// Entries of the control log that stay behind a snapshot: who was away for a moment is brought up to date with them and
+/// not with the whole state.
+const CONTROL_LOG_KEEP: u64 = 64;
+/// Bytes of the pieces in which it is sent, and of the entries sent at once: either is on its way for a few
+/// milliseconds, so that heartbeats get through between them.
+const CONTROL_PIECE_BYTES: usize = 256 * 1024;
+/// Commands under way on one node; the next one is answered 503.
+const CONTROL_PROPOSALS_MAX: usize = 256;
+/// The library's own lease, shorter so that a voter that says that it hears no leader also gives its vote then.
+const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
+/// How long a candidate waits for a vote, which is synced before it is given.
+const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(500);
+/// How long a piece of a snapshot may take: the last one is installed before it is answered.
+const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
 
 /// How a node comes to its group.
 #[derive(Debug, Clone, Copy)]

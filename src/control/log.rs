@@ -22,7 +22,7 @@ use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
 use crate::match_index::Matched;
 use crate::types::{Ballot, Id, Members, Types};
-use ringfort_base::limits::{CONTROL_LINES_BYTES, CONTROL_SPACE_RETRY, FIRST_SEGMENT_BYTES};
+use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::time;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
@@ -34,6 +34,11 @@ pub mod record;
 
 #[cfg(test)]
 mod tests;
+
+/// Bytes of the entries sent to a node at once: at 4 Mbit/s they are there before the answer is given up.
+const CONTROL_LINES_BYTES: usize = 64 * 1024;
+/// Between two tries to write an entry for which the disk has no room.
+const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// Commands are small and rare: every segment is as small as a node's first.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES / 4, segment: FIRST_SEGMENT_BYTES };

@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::CONTROL_WORD_BYTES_MAX;
 use ringfort_proto::control::{Applied, Refused};
+
+/// Bytes of one message of the control plane: a piece, or one largest command, with all that is around it.
+pub(crate) const CONTROL_WORD_BYTES_MAX: usize = 1024 * 1024;
 
 /// The format: a new variant is no new format.
 const VERSION: u8 = 2;

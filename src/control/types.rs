@@ -12,8 +12,10 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CONTROL_MEMBERS_MAX;
 use ringfort_proto::control::{Applied, Command, Refused};
+
+/// Nodes of one control group, voters and learners.
+const CONTROL_MEMBERS_MAX: usize = 256;
 
 /// The types of our group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,12 +14,22 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::problem::{BUSY, Problem};
-use ringfort_base::limits::{BODY_BYTES_PER_S_MIN, BODY_GRACE, BODY_STALL_TIMEOUT, DOCUMENT_BYTES_MAX, JSON_DEPTH_MAX};
 use ringfort_base::time;
 use ringfort_node::diagnostics::drill;
 use ringfort_node::error::NodeError;
 use ringfort_node::kv::admission::Permit;
 use ringfort_node::{Node, worker};
+
+/// Time between two pieces of a request's body; a slower sender holds memory for nothing.
+const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request's body may take before its rate is judged: small ones over a bad radio come in bursts.
+const BODY_GRACE: Duration = Duration::from_secs(20);
+/// Bytes a second of a request's body after [`BODY_GRACE`]: a third of what the slowest radio in use (NB-IoT) sends.
+const BODY_BYTES_PER_S_MIN: u64 = 1024;
+/// Bytes of a JSON request document (bucket, token, user): far above any honest one.
+const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
+/// Nesting of a JSON request document.
+const JSON_DEPTH_MAX: usize = 64;
 
 /// Pieces of a streamed body waiting for a slow consumer.
 const PIECES_AHEAD: usize = 4;

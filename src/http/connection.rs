@@ -8,8 +8,13 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use ringfort_base::limits::{ANSWER_BYTES_PER_S_MIN, ANSWER_PATIENCE, ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
+use ringfort_base::limits::{ANSWER_PATIENCE, KEEP_ALIVE_TIMEOUT};
 use ringfort_base::time;
+
+/// How long a reader may take nothing of an answer that is ready for it before its connection is cut.
+const ANSWER_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes a second that a reader must take of an answer once it has kept it waiting for [`ANSWER_STALL_TIMEOUT`] in all.
+const ANSWER_BYTES_PER_S_MIN: u64 = 1024;
 
 /// Why a connection has to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -222,8 +227,9 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use super::ANSWER_STALL_TIMEOUT;
     use super::{OpenConnection, Overstayed};
-    use ringfort_base::limits::{ANSWER_STALL_TIMEOUT, KEEP_ALIVE_TIMEOUT};
+    use ringfort_base::limits::KEEP_ALIVE_TIMEOUT;
     use ringfort_base::time;
 
     #[test]

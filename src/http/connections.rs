@@ -11,10 +11,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::connection::OpenConnection;
-use ringfort_base::limits::{
-    ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE, ANSWERS_WAITING_MAX, CONNECTIONS_PER_ADDRESS_MAX,
-};
+use ringfort_base::limits::{ANSWER_PATIENCE, CONNECTIONS_PER_ADDRESS_MAX};
 use ringfort_base::time;
+
+/// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
+const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
+/// Answers waiting at once for room among those in flight; each is in memory already.
+const ANSWERS_WAITING_MAX: usize = 32;
 
 /// Of all connections, the share that makes room at once: choosing them means looking at all.
 const LEAVE_AT_ONCE: usize = 64;
@@ -201,8 +204,9 @@ impl ConnectionTable {
 mod tests {
     use std::net::IpAddr;
 
+    use super::ANSWER_BYTES_IN_FLIGHT_MAX;
     use super::{ConnectionTable, Origin};
-    use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, CONNECTIONS_PER_ADDRESS_MAX};
+    use ringfort_base::limits::CONNECTIONS_PER_ADDRESS_MAX;
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()

@@ -1,10 +1,18 @@
 //! Counts the HTTP/2 frames that only demand a reply (PING, SETTINGS), because the library answers them without limit.
 //! Past the limit it corrupts one before the library reads it. The library then sends GOAWAY and closes.
 
+use std::time::Duration;
 use std::time::Instant;
 
-use ringfort_base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
 use ringfort_base::time;
+
+/// HTTP/2 frames of the kinds PING and SETTINGS that a client may send within [`H2_CONTROL_FRAMES_EVERY`]; past it the
+/// connection ends. Each costs an answer and asks for nothing. An honest client sends one every few seconds, a proxy
+/// one with each request that it takes back: all streams of a connection every second are some 1,300; a flood is a
+/// hundred thousand.
+pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;
+/// See [`H2_CONTROL_FRAMES_MAX`].
+const H2_CONTROL_FRAMES_EVERY: Duration = Duration::from_secs(10);
 
 /// ```text
 /// length (3) ‖ type (1) ‖ flags (1) ‖ stream (4)
@@ -92,8 +100,9 @@ mod tests {
 
     use proptest::prelude::*;
 
+    use super::H2_CONTROL_FRAMES_EVERY;
+    use super::H2_CONTROL_FRAMES_MAX;
     use super::{Count, Frames, PING, SETTINGS};
-    use ringfort_base::limits::{H2_CONTROL_FRAMES_EVERY, H2_CONTROL_FRAMES_MAX};
     use ringfort_base::time;
 
     const DATA: u8 = 0;

@@ -16,7 +16,6 @@ use axum::response::{IntoResponse, Response};
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Direct, RefusedRequest, Route, Row, Table};
 use crate::{admission, cookie, cors, host, origin, reach};
-use ringfort_base::limits::NODES_TOLD_MAX;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
 use ringfort_node::access::{BadToken, Caller};
@@ -26,6 +25,9 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::judge::TokenRefusal;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+
+/// Nodes in the header that sends a device elsewhere: enough that one of them is there, and within any client's head.
+const NODES_TOLD_MAX: usize = 4;
 
 /// Milliseconds since the node had contact with the control plane, at least; there where that is longer than it should be.
 const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");

@@ -13,10 +13,12 @@ use crate::gate::Peer;
 use crate::problem::Problem;
 use crate::route::{RefusedRequest, Route};
 use crate::{cookie, gate, host, route};
-use ringfort_base::limits::RESCUE_RETRY_AFTER_S;
 use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
+
+/// What devices are told to wait before they ask a node in rescue again: long enough to go to another one instead.
+const RESCUE_RETRY_AFTER_S: u32 = 30;
 
 /// How a face answers what is refused in front of its handlers.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;

@@ -36,15 +36,36 @@ use crate::route::Faces;
 use crate::tls::Tls;
 use crate::{answer, cors, handover, quick, tls};
 use ringfort_base::limits::{
-    ANSWER_PATIENCE, CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, H2_CONNECTION_WINDOW_BYTES, H2_ERRORS_MAX,
-    H2_PIECE_BYTES, H2_RESETS_MAX, H2_STREAM_WINDOW_BYTES, H2_STREAMS_MAX, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
-    KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, LISTEN_QUEUE, OPEN_FILES_RESERVE, OWNER_CONNECTIONS_MAX, SEND_BUFFER_BYTES,
-    SHUTDOWN_GRACE,
+    ANSWER_PATIENCE, CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
+    KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::{open_files, pulse, time};
 use ringfort_node::{Node, worker};
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+
+/// How long a stop waits for requests in flight.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+/// Bytes the kernel may hold of one connection's unsent answer (it takes twice this): enough for 1 MiB/s over 50 ms; a
+/// thousand readers that stopped hold 128 MiB and not the 4 GiB that it would let them have.
+const SEND_BUFFER_BYTES: u32 = 64 * 1024;
+/// Connections waiting to be accepted: as many as may begin while a burst is worked off.
+const LISTEN_QUEUE: u32 = 4096;
+/// Open files that are not connections: segments, tables of the index, sockets of our own.
+const OPEN_FILES_RESERVE: usize = 512;
+/// HTTP/2 streams of one connection.
+const H2_STREAMS_MAX: u32 = 128;
+/// HTTP/2 streams that a client may open and take back before they are served, before its connection is closed: an honest
+/// one that gives up has a few.
+const H2_RESETS_MAX: usize = 16;
+/// HTTP/2 streams that may be reset for an error of the client's while its connection lasts; then it is closed. Also counted is
+/// what still comes of an upload that was refused before its end, so an honest connection of days has hundreds. Each costs an
+/// attacker as much as a request.
+const H2_ERRORS_MAX: usize = 1024;
+/// Bytes that one HTTP/2 stream, and one HTTP/2 connection, may send ahead of being read.
+const H2_STREAM_WINDOW_BYTES: u32 = 128 * 1024;
+/// See [`H2_STREAM_WINDOW_BYTES`].
+const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// A wait after `accept` failed, as with too many open files: trying again at once would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -2,6 +2,7 @@
 //! handshake on; connections that stand live on.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::HeaderValue;
 use parking_lot::RwLock;
@@ -16,7 +17,9 @@ use tokio_rustls::server::TlsStream;
 
 use crate::connection::OpenConnection;
 use crate::lingering_close::Lingering;
-use ringfort_base::limits::HANDSHAKE_TIMEOUT;
+
+/// Time for a TLS handshake: two or three round trips, even by satellite.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first byte of every TLS connection: a record with a handshake message in it.
 const HANDSHAKE_RECORD: u8 = 0x16;

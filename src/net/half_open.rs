@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::IpAddr;
 
-use ringfort_base::limits::CONNECTIONS_LIST_BYTES_MAX;
+/// Bytes of the kernel's list of connections that are looked through: about 25,000 of them.
+const CONNECTIONS_LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The kernel's lists of connections.
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::IpAddr;
 
-use ringfort_base::limits::NEIGHBOURS_BYTES_MAX;
+/// Bytes of the kernel's list of neighbours that are read: the thousand that it keeps at most, of 80 bytes each, and some.
+const NEIGHBOURS_BYTES_MAX: u64 = 128 * 1024;
 
 /// The kernel's list of IPv4 neighbours.
 const LIST: &str = "/proc/net/arp";

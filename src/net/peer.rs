@@ -32,9 +32,7 @@ use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::Lane;
 use crate::wire::hello::{Life, VERSIONS, Versions};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    ARRIVAL_TIMEOUT, COURIERS_MAX, GUESTS_MAX, PEER_ADDRESSES_MAX, PEERS_MAX, TWIN_REMEMBERED,
-};
+use ringfort_base::limits::{PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::rng;
 
 mod arrive;
@@ -55,6 +53,16 @@ mod waiting;
 
 #[cfg(test)]
 mod tests;
+
+/// Time for all that lies before a peer is let in; for a guest, its answer included.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Guests answered at once: each costs a command of the control plane.
+const GUESTS_MAX: usize = 8;
+/// How long the later of two machines with one node's number must be silent before the earlier is spoken with again: longer
+/// than any restart takes, so that the two do not take turns.
+const TWIN_REMEMBERED: Duration = Duration::from_secs(60);
+/// Couriers served at once: each costs a synced file.
+const COURIERS_MAX: usize = 4;
 
 /// Where and how.
 #[derive(Debug)]

@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr};
 
-use ringfort_base::limits::ROUTES_BYTES_MAX;
+/// Bytes of the kernel's table of routes that are read: a thousand lines of 128 bytes.
+const ROUTES_BYTES_MAX: u64 = 128 * 1024;
 
 /// The kernel's main table of IPv4 routes.
 const TABLE: &str = "/proc/net/route";

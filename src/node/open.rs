@@ -43,7 +43,7 @@ use ringfort_base::checksum::HmacKey;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{LOCK_PATIENCE, NODE_WEIGHT_DEFAULT};
+use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{flight, rng, time};
@@ -75,6 +75,10 @@ use ringfort_store::roots::Roots;
 mod copies;
 mod first;
 mod life;
+
+/// How long a start waits for a data directory that another process holds: one that was killed lets go of it only when
+/// its last disk write has ended.
+const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// What the caller decides.
 #[derive(Debug, Clone)]

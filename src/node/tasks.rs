@@ -20,7 +20,7 @@ use crate::settings::Settings;
 use crate::stopping::Stopping;
 use crate::tasks::dispatcher::Dispatcher;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK, TASK_WAITERS_MAX};
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK};
 use ringfort_base::time;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::control::{Applied, Command};
@@ -36,6 +36,9 @@ mod dispatcher;
 pub mod ledger;
 mod runner;
 pub mod view;
+
+/// Workers that wait at one node: a quarter of its requests, so that devices still get in.
+const TASK_WAITERS_MAX: usize = 256;
 
 /// Defines, schedules and runs tasks.
 pub struct TaskService {

@@ -10,9 +10,14 @@ use std::{fs, io};
 
 use crate::data_dir;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX, CRASH_NODES_MAX, CRASHES_PER_NODE_MAX};
+use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::crash::{CrashId, Report, Short};
+
+/// Reports of one node that are kept on each machine that has them: the story of a bad week.
+pub const CRASHES_PER_NODE_MAX: usize = 50;
+/// Nodes of which reports are kept: all that there may be at once, and as many that are gone.
+const CRASH_NODES_MAX: usize = 128;
 
 const REPORT: &str = "json";
 const TODO: &str = "todo";
@@ -175,9 +180,9 @@ impl Crashes {
 mod tests {
     use std::fs;
 
+    use super::CRASHES_PER_NODE_MAX;
     use super::Crashes;
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::CRASHES_PER_NODE_MAX;
     use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 
     fn report(at_ms: u64, node: u64) -> Report {

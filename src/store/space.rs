@@ -3,7 +3,12 @@
 use std::io;
 use std::path::Path;
 
-use ringfort_base::limits::{FILES_RESERVE, PROOF_FILES};
+/// Files that can still be made below which writes are refused: a node makes some hundreds by itself, which are segments,
+/// tables of a compaction, segments of logs, and crash reports. Of a file system that has room for few, a tenth at most.
+const FILES_RESERVE: u64 = 512;
+/// Files that can still be made below which the index proves nothing: that makes some tables and a list of them. It goes on
+/// above, because it also lets old segments of the journal go.
+const PROOF_FILES: u64 = 32;
 
 /// Space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +63,9 @@ pub fn look(path: &Path) -> io::Result<Space> {
 
 #[cfg(test)]
 mod tests {
+    use super::FILES_RESERVE;
+    use super::PROOF_FILES;
     use super::{Files, Space};
-    use ringfort_base::limits::{FILES_RESERVE, PROOF_FILES};
 
     #[test]
     fn too_few_files_are_as_bad_as_too_few_bytes_and_no_limit_is_none() {

@@ -3,8 +3,8 @@
 use std::process::Stdio;
 
 use hyper::Method;
-use ringfort::base::limits::AUDIT_ENTRIES_MAX;
 use ringfort::cli::client::full;
+use ringfort::proto::access::audit::AUDIT_ENTRIES_MAX;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

@@ -5,8 +5,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::base::limits::{EVENT_STREAMS_MAX, OWNER_STREAMS_MAX};
 use ringfort::cli::client::{Answer, Client};
+use ringfort::node::kv::admission::EVENT_STREAMS_MAX;
+use ringfort::node::kv::admission::OWNER_STREAMS_MAX;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

@@ -14,8 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::output;
-use ringfort_base::limits::DEV_LOG_BYTES_MAX;
 use ringfort_node::worker;
+
+/// Bytes of each of the two files into which `ringfort dev` puts what one node prints: days of a node at rest.
+const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// How long the last lines of a node that has ended are waited for: what it started itself may still hold its end open.
 const LAST_LINES: Duration = Duration::from_secs(1);

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 
 use crate::load::plan::Operation;
 use crate::output::Failure;
-use ringfort_base::limits::LOAD_LATENCY_MAX;
+
+/// The largest latency a load run tells from larger ones: a request that was due an hour ago is late enough.
+const LOAD_LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// The percentiles that are shown: where most are, and what a device meets once in a hundred and in a thousand times.
 const PERCENTILES: [(&str, f64); 4] = [("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9)];

@@ -16,7 +16,7 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, EDIT_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -26,6 +26,9 @@ use ringfort_node::kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Content};
+
+/// Bytes of a text that can be edited in a page; larger ones are changed in an editor and put.
+const EDIT_BYTES_MAX: usize = 24 * 1024;
 
 /// Bytes of a form: a largest value and a longest key with every byte escaped, and the small fields.
 const FORM_BYTES_MAX: usize = 3 * (VALUE_BYTES_MAX + KEY_BYTES_MAX) + 32 * 1024;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{PAGE_ROWS_BYTES_MAX, PAGE_ROWS_MAX};
+use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::time;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
@@ -21,6 +21,10 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Way;
+
+/// Bytes of the rows of one page of keys: a key of 1 KiB is up to 3 KiB in the address of its page. A hundred keys
+/// like UUIDs fit; with everything around and loaded the page stays within 150 KiB.
+const PAGE_ROWS_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Template)]
 #[template(path = "data/keys.html")]

@@ -8,7 +8,9 @@ use askama::filters::HtmlSafe;
 use serde::de::IgnoredAny;
 
 use crate::data;
-use ringfort_base::limits::HEX_BYTES_MAX;
+
+/// Bytes of a value that it shows as a hex dump, which takes four times their number.
+const HEX_BYTES_MAX: usize = 4 * 1024;
 
 /// Bytes of one line of a hex dump.
 const LINE_BYTES: usize = 16;

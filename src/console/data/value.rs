@@ -14,7 +14,7 @@ use crate::data::{preview, snippets};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, ring};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CLOCK_SKEW_MAX, PREVIEW_BYTES_MAX, VALUE_MARKUP_BYTES};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time;
 use ringfort_http::host;
 use ringfort_http::problem::Problem;
@@ -25,6 +25,12 @@ use ringfort_node::kv::requests::{ReadOptions, Value};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
+
+/// Bytes of markup around one value on that page, without its addresses.
+const VALUE_MARKUP_BYTES: usize = 1200;
+/// Bytes of text that the console shows of the values of one key, all siblings together and as they are sent: a person
+/// reads the beginning, and downloads the rest.
+const PREVIEW_BYTES_MAX: usize = 16 * 1024;
 
 /// Letters of a context that are shown; the whole is copied.
 const CONTEXT_LETTERS: usize = 24;

@@ -10,7 +10,7 @@ use crate::members::Light;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONVERGENCE_ROWS_MAX, MEMBERS_ROWS_MAX};
+use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_node::Node;
 use ringfort_node::cluster::repair::nodes::NodeConvergence;
 use ringfort_node::cluster::repair::view::{Convergence, Done, PartitionConvergence};
@@ -18,6 +18,9 @@ use ringfort_proto::diagnostics::agree::{Part, Verdict};
 
 #[cfg(test)]
 mod tests;
+
+/// Partitions on the page of convergence: enough to see which, and about 15 KiB; `/v1/convergence` has all of them.
+const CONVERGENCE_ROWS_MAX: usize = 50;
 
 /// The page.
 pub const CONVERGENCE: &str = "/convergence";

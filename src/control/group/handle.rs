@@ -12,10 +12,14 @@ use crate::message::{Appended, Proposed, Request, RequestFrame, Response, Respon
 use crate::types::{Ballot, Id, Line, MembershipEntry};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_STATE_BYTES_MAX};
+use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX};
 use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
+
+/// Bytes of a snapshot of the control state that a node takes from a leader: sixteen times what all limits of its parts
+/// lead to in practice.
+pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 impl Group {
     /// Answers what came over the lane from this node, whose certificate says who it is.

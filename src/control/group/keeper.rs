@@ -9,11 +9,15 @@ use crate::group::{Inner, draw, ended, now_ms, spawn};
 use crate::message::{Request, Response};
 use crate::types::Members;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    CONTROL_CONTACT_EVERY, CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK, CONTROL_TICK_ALONE,
-};
+use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
 use ringfort_base::time;
 use ringfort_proto::control::election::Step;
+
+/// Between two questions of a node to the leader how far it is: what operators may do needs an answer at most two seconds
+/// old, so three may get lost.
+const CONTROL_CONTACT_EVERY: Duration = Duration::from_millis(500);
+/// The tick of a node that is alone: for it only snapshots are ever due.
+const CONTROL_TICK_ALONE: Duration = Duration::from_millis(500);
 
 /// Keeps a group until it is closed or gone.
 pub async fn keep(group: Weak<Inner>) {

@@ -1,16 +1,21 @@
 //! The leader changes the Raft membership one step at a time, as `proto::control::voters` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use openraft::{ChangeMembers, EmptyNode};
 use tokio::time::timeout;
 
 use crate::group::{Group, Inner};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_CAUGHT_UP, CONTROL_CHANGE_WAIT};
 use ringfort_base::time;
 use ringfort_proto::control::voters;
 use ringfort_proto::control::voters::{Candidate, Change, Present};
+
+/// How long one change of the group may take before it is looked at anew.
+const CONTROL_CHANGE_WAIT: Duration = Duration::from_secs(5);
+/// Entries that a learner may lack and still become a voter: what is under way at any moment.
+const CONTROL_CAUGHT_UP: u64 = 16;
 
 impl Group {
     /// To be called on every node whenever members or who of them is up changes, and every few seconds: for how long a

@@ -24,8 +24,11 @@ use crate::tls;
 use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
 use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ARRIVALS_MAX;
 use ringfort_base::open_files;
+
+/// Connections of which it is not yet known who they are, joining ones included until they have asked: a site that starts
+/// at once has four for each of its nodes. Past it the oldest of them makes room: an honest one needs milliseconds.
+pub(crate) const ARRIVALS_MAX: usize = 64;
 
 /// Where no connection can be accepted, as without file descriptors: how long until it is tried again.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -20,10 +20,15 @@ use crate::wire::{Frame, FrameError, Kind, Lane, Silence};
 use crate::{neighbours, resolve, routes, tls};
 use ringfort_base::backoff::Backoff;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_PING_EVERY, PEER_REDIAL_FIRST, PEER_REDIAL_MAX, PEER_SILENCE_MAX,
-};
+use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_DIAL_TIMEOUT, PEER_SILENCE_MAX};
 use ringfort_base::{rng, time};
+
+/// The wait after the first call to a peer that failed; doubled with each, with jitter.
+const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
+/// The longest wait: a machine that comes back is found within this, for ever; four such calls a peer cost nothing.
+const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
+/// How long a connection to a peer may be silent before it is asked for a sign of life.
+pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
 
 /// The lane whose round trips are timed: what goes over it is small, and nobody's disk is waited for.
 pub(super) const TIMED: Lane = Lane::Gossip;

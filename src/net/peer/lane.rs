@@ -15,8 +15,10 @@ use crate::peer::trouble::Trouble;
 use crate::peer::waiting::Waiting;
 use crate::peer::{CallError, LaneState, NotSent};
 use crate::wire::{Kind, Lane, Ready};
-use ringfort_base::limits::PEER_CALLS_MAX;
 use ringfort_base::time;
+
+/// Questions to one peer on one lane that wait for their answers: twice what the door lets in.
+pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
 /// What becomes of a question.
 pub(super) type Answer = Result<Vec<u8>, CallError>;

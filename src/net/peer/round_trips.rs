@@ -4,7 +4,12 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use ringfort_base::limits::{PING_LATE, PINGS_KEPT, ROUND_TRIPS_KEPT};
+/// The last round trips to a peer that are looked at, one each half second: a moment's jam is none.
+const ROUND_TRIPS_KEPT: usize = 20;
+/// Pings of which it is kept whether they were late: those of a minute.
+const PINGS_KEPT: usize = 120;
+/// A ping is late where it takes this much longer than the fastest: TCP sends a lost packet again after 200 ms at the earliest.
+const PING_LATE: Duration = Duration::from_millis(180);
 
 /// The last pings to a peer. TCP hides a lost packet, but not the wait for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,8 +73,8 @@ impl RoundTrips {
 mod tests {
     use std::time::Duration;
 
+    use super::ROUND_TRIPS_KEPT;
     use super::{Pings, RoundTrips};
-    use ringfort_base::limits::ROUND_TRIPS_KEPT;
     use ringfort_base::time;
 
     #[test]

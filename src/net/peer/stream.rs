@@ -12,8 +12,12 @@ use crate::wire;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Refusal};
 use crate::wire::{Frame, FrameError, Kind};
-use ringfort_base::limits::{PEER_READ_BYTES, PEER_UNACKED_MAX};
 use ringfort_base::time;
+
+/// Bytes read from a peer's connection at a time: one TLS record.
+const PEER_READ_BYTES: usize = 16 * 1024;
+/// How long sent bytes may stay unacknowledged by the other kernel before the connection is given up.
+const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]

@@ -3,9 +3,16 @@
 
 use crate::wire;
 use crate::wire::{Lane, Ready};
-use ringfort_base::limits::{
-    GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
-};
+
+/// Frames that wait for a peer on one lane: all that the door lets in, several times.
+const PEER_QUEUE_FRAMES_MAX: usize = 8192;
+/// Bytes that wait for a peer on one lane: a second of a slow disk, or eight of the largest frames. What is longer is taken
+/// where nothing else waits.
+const PEER_QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Bytes that wait on the lane of gossip, whose frames are small and soon worthless.
+const GOSSIP_QUEUE_BYTES_MAX: usize = 256 * 1024;
+/// Bytes of a queue's memory that are kept for the next time.
+const PEER_QUEUE_BYTES_KEPT: usize = 128 * 1024;
 
 /// A bounded queue of frames.
 #[derive(Debug)]
@@ -109,12 +116,13 @@ impl Waiting {
 
 #[cfg(test)]
 mod tests {
+    use super::GOSSIP_QUEUE_BYTES_MAX;
+    use super::PEER_QUEUE_BYTES_KEPT;
+    use super::PEER_QUEUE_BYTES_MAX;
+    use super::PEER_QUEUE_FRAMES_MAX;
     use super::{Full, Waiting};
     use crate::wire::decode::Decoder;
     use crate::wire::{Kind, Lane, Ready};
-    use ringfort_base::limits::{
-        GOSSIP_QUEUE_BYTES_MAX, PEER_QUEUE_BYTES_KEPT, PEER_QUEUE_BYTES_MAX, PEER_QUEUE_FRAMES_MAX,
-    };
 
     fn push(waiting: &mut Waiting, body: &[u8]) -> Result<(u64, usize), Full> {
         waiting.push(&Ready::new(Kind::Message, 0, body).unwrap())

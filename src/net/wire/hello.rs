@@ -8,7 +8,9 @@
 //! ```
 
 use crate::wire::{FrameError, Lane};
-use ringfort_base::limits::REFUSAL_TEXT_BYTES_MAX;
+
+/// Bytes of the sentence with which a peer refuses a connection.
+const REFUSAL_TEXT_BYTES_MAX: usize = 256;
 
 /// What a release speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,13 +19,18 @@ use sha2::{Digest, Sha256};
 
 use crate::Node;
 use ringfort_base::file::{FileError, Privacy};
-use ringfort_base::limits::{CERTIFICATE_WARN, PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID, SERVER_NAMES_MAX};
+use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
 use ringfort_base::listen::Listen;
 use ringfort_base::{codec, file, time};
 use ringfort_net::interfaces;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::certificate::Facts;
 use ringfort_store::identity::{IdentityError, server};
+
+/// Names and addresses of one server certificate: a host of many containers has dozens, and each handshake carries all.
+const SERVER_NAMES_MAX: usize = 64;
+/// A customer's certificate that ends sooner than this is an alarm: time for an authority made of people.
+const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Issued by the cluster's authority.
 const OWN: &str = "own";

@@ -8,9 +8,14 @@ use tokio::sync::Semaphore;
 
 use crate::error::NodeError;
 use crate::worker;
-use ringfort_base::limits::{PASSWORD_HASHES_MAX, PASSWORD_HASHES_WAITING_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::rng;
+
+/// Passwords hashed at once: each takes 19 MiB and a processor for tens of milliseconds.
+const PASSWORD_HASHES_MAX: usize = 2;
+/// Further ones that wait for their turn, about a second of work; the next is answered 503. More than an address has
+/// free attempts, so that no single one fills it.
+const PASSWORD_HASHES_WAITING_MAX: usize = 32;
 
 /// Checked where there is no hash to check, so that an unknown name takes as long as a known one. Nobody's: its hash is
 /// no password's.

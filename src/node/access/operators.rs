@@ -1,14 +1,18 @@
 //! Copies the operators to `identity/operators` for the rescue console, at the start and after each change. An operator
 //! is a user who has a password and may observe the node.
 
+use std::time::Duration;
+
 use crate::access::departure;
 use crate::error::NodeError;
 use crate::{Node, worker};
-use ringfort_base::limits::OPERATORS_EVERY;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::{NO_PASSWORD, State, User};
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::{Operator, Operators};
+
+/// How often the file of operators is written again where writing it failed.
+const OPERATORS_EVERY: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Keeps `identity/` in step with the control state until the node stops: the operators, and the node's own removal.

@@ -2,15 +2,20 @@
 //! refused tokens and other rejected requests of devices. Many of those raise an alarm.
 
 use std::net::IpAddr;
+use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use crate::Node;
-use ringfort_base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
+
+/// Lines of the log about refused callers within [`LOG_REFUSALS_EVERY`]; the next one counts the rest.
+const LOG_REFUSALS_MAX: u32 = 10;
+/// See [`LOG_REFUSALS_MAX`].
+const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
 
 /// Refusals of one kind.
 #[derive(Default)]
@@ -91,8 +96,9 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use super::LOG_REFUSALS_EVERY;
+    use super::LOG_REFUSALS_MAX;
     use super::Lines;
-    use ringfort_base::limits::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX};
     use ringfort_base::time;
 
     #[test]

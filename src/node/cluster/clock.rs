@@ -2,16 +2,22 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::diagnostics::inside::procfs;
 use crate::error::NodeError;
 use crate::{Node, worker};
-use ringfort_base::limits::{CLOCK_KEPT_EVERY, CLOCK_TICK};
 use ringfort_base::{checksum, time};
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_store as store;
+
+/// How often it is looked at the clock.
+const CLOCK_TICK: Duration = Duration::from_secs(1);
+/// How often it is written down what is known of the clock: what a kill takes of it counts as time for which the machine was
+/// off.
+const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
 
 /// What is done about once an hour.
 const KEEPING: &str = "keeping what is known of the clock";

@@ -8,10 +8,17 @@ use std::time::Duration;
 use crate::Node;
 use crate::access::Caller;
 use crate::error::NodeError;
-use ringfort_base::limits::{CONTROL_CONTACT_MAX, CONTROL_CONTACT_PATIENCE, CONTROL_TICK};
+use ringfort_base::limits::CONTROL_TICK;
 use ringfort_base::{pulse, time};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
+
+/// What only operators and admins may do is refused by a node that was without contact with the control plane for longer:
+/// a token that was removed opens nothing there for longer than this.
+const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
+/// How long such a request waits for contact before it is refused: about as long as an election takes, so that one does
+/// not refuse operators. With it a refusal comes within two seconds.
+const CONTROL_CONTACT_PATIENCE: Duration = Duration::from_millis(1500);
 
 /// Whether a caller is let in without contact: the owner of the machine always is.
 fn goes_without(caller: &Caller, need: Need) -> bool {

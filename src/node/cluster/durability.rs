@@ -22,7 +22,7 @@ use crate::cluster::view::{Lane, View, draw, now_ms};
 use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{DOUBT_ASK, DOUBT_PATIENCE, DURABILITY_TICK, MEMORY_EVERY, REPORT_AGAIN};
+use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::cluster::durability::{
@@ -36,6 +36,17 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_store::identity::Identity;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{Known, Loss, MemoryFile, Own};
+
+/// How long a node that is asked what it remembers may take: it looks it up in memory.
+const DOUBT_ASK: Duration = Duration::from_millis(500);
+/// How long a node that starts waits for the last of those whom it asks what they remember of it, before a majority is enough:
+/// longer than the longest wait between two calls to one that lives.
+const DOUBT_PATIENCE: Duration = Duration::from_secs(3);
+/// How often a node that is not certain of itself, or gets back what it lost, looks how far it is.
+const DURABILITY_TICK: Duration = Duration::from_millis(100);
+/// How often what is remembered of the others' journals is noted on disk, where it changed: one small file, and a sync that
+/// no request waits for. What goes back by less than this, together with all who heard more, is not noticed.
+const MEMORY_EVERY: Duration = Duration::from_secs(1);
 
 /// How far the two journals were durable as this process, or the first one in doubt, began.
 #[derive(Debug, Clone, Copy)]

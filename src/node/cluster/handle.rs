@@ -20,10 +20,8 @@ use crate::diagnostics::logs::Logs;
 use crate::stopping::Stopping;
 use ringfort_base::id::NodeId;
 use ringfort_base::id::PartitionId;
-use ringfort_base::limits::CLOCK_REPORT_LAG_MS;
 use ringfort_base::limits::HEARD_LATELY;
 use ringfort_base::limits::REPLICAS_MAX;
-use ringfort_base::limits::SILENCE_REMEMBERED;
 use ringfort_base::limits::TASK_ASK_MS_MAX;
 use ringfort_base::rng;
 use ringfort_base::time;
@@ -36,6 +34,11 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Notice, Request, RequestFrame, ResponseFrame};
 use ringfort_proto::tasks::schedule;
 use ringfort_store::marks::MarksFile;
+
+/// Gossip brings the clocks of other nodes this late. A node's own clock is the better one while it is as near to their median.
+const CLOCK_REPORT_LAG_MS: u64 = 1000;
+/// How long a node that did not answer is asked last: it may be back the next second.
+const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
 
 /// This node's place in the cluster. The drivers of [`crate::cluster`] keep its fields up to date.
 pub struct Cluster {

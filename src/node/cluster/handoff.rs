@@ -17,7 +17,7 @@ use crate::cluster::view::View;
 use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{FORGET_AGAIN, HANDOFF_BUSY_PAUSE, HANDOFF_PAUSE_MAX, REPORT_AGAIN, RING_TICK};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, REPORT_AGAIN};
 use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::cluster::handoff::Here;
@@ -32,6 +32,13 @@ mod anew;
 pub(crate) mod give;
 pub(crate) mod hinted;
 pub(crate) mod pull;
+
+/// How often a node looks after its partitions, reports and hints when nothing else makes it.
+const RING_TICK: Duration = Duration::from_millis(200);
+/// How long what could not be given up is left alone: the disk is full or an object damaged, and stays so for a while.
+const FORGET_AGAIN: Duration = Duration::from_secs(5);
+/// How long handoff may be paused: over a weekend. A pause that is forgotten keeps the cluster weak.
+const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
 /// How far this node is with the partitions that it is to own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

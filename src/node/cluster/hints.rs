@@ -7,9 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use parking_lot::{Mutex, MutexGuard};
 
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::HINTS_MAX;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::marks::MarksFile;
+
+/// Keys that one node remembers one by one for another that missed them; beyond it they are found by comparing whole
+/// partitions. About 8 MiB for one silent node.
+const HINTS_MAX: usize = 100_000;
 
 /// What one node missed.
 #[derive(Debug, Default)]
@@ -144,9 +147,9 @@ impl Hints {
 
 #[cfg(test)]
 mod tests {
+    use super::HINTS_MAX;
     use super::{Due, Hints};
     use ringfort_base::id::{BucketId, NodeId};
-    use ringfort_base::limits::HINTS_MAX;
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_store::marks::MarksFile;
 

@@ -12,7 +12,7 @@ use crate::Node;
 use crate::access::Caller;
 use crate::error::NodeError;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{JOIN_PATIENCE, NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
+use ringfort_base::limits::{NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
 use ringfort_base::listen::Listen;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, listen, release, rng, time};
@@ -26,6 +26,9 @@ use ringfort_proto::control::members::{Admission, Change, Invite};
 use ringfort_proto::control::{Applied, Command, Refused};
 use ringfort_store::identity::{Identity, IdentityError};
 use ringfort_store::{data_dir, identity};
+
+/// How long a machine knocks at a cluster that does not answer: an operator may paste the token before the firewall opens.
+const JOIN_PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long one seed may take to answer.
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);

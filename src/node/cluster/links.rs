@@ -2,13 +2,14 @@
 //! messages, or a member may be reachable only from other nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::Node;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BREAKS_APART, FLAPS_WINDOW};
+use ringfort_base::limits::FLAPS_WINDOW;
 use ringfort_base::time;
 use ringfort_net::peer::trouble::{Kind, Trouble};
 use ringfort_net::peer::{LaneState, LinkView};
@@ -17,6 +18,9 @@ use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::cluster::ring::survives::Margin;
 use ringfort_proto::control::State;
+
+/// Connections to a machine that break off at times that are closer are of one break: each lane has its own.
+const BREAKS_APART: Duration = Duration::from_secs(1);
 
 /// Links that are broken now.
 #[derive(Debug, Default)]

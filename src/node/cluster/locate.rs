@@ -1,6 +1,8 @@
 //! Shows the owners of a key and the state of each copy. It asks all owners at once, and names those that do not answer
 //! in time, with the reason. It shows no values and repairs nothing.
 
+use std::time::Duration;
+
 use futures_util::future;
 use serde::Serialize;
 
@@ -9,13 +11,16 @@ use crate::cluster::view::{Lane, NotAnswered, View};
 use crate::error::NodeError;
 use crate::kv::replica::holding;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::WHERE_BUDGET;
 use ringfort_base::time;
 use ringfort_proto::cluster::ring;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
+
+/// How long the owners of a key may take to say what they hold, all of them together: somebody waits for it at a terminal,
+/// and is to have the whole answer within two seconds.
+const WHERE_BUDGET: Duration = Duration::from_millis(1500);
 
 /// Where a key is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -15,7 +15,7 @@ use crate::diagnostics::drill::spare;
 use crate::diagnostics::load::LoadReport;
 use crate::{Node, worker};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK, TURNS_KEPT};
+use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
 use ringfort_base::{listen, release, time};
 use ringfort_net::peer::Peers;
 use ringfort_net::wire::Lane;
@@ -24,6 +24,9 @@ use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
 use ringfort_proto::cluster::member::{Effect, Membership, Setup, message};
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
+
+/// Changes in how another node is seen that are remembered for each: the story of one bad night.
+const TURNS_KEPT: usize = 16;
 
 /// What this node sees of the others.
 pub type Sight = BTreeMap<NodeId, PeerState>;

@@ -12,7 +12,6 @@ use crate::cluster::view::{NotAnswered, Waiting, Wire};
 use crate::cluster::{join, view};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{GOSSIP_QUEUE, TWIN_ALARM};
 use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
@@ -23,6 +22,11 @@ use ringfort_net::peer::{CallError, Inbox, Peers};
 use ringfort_net::wire;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::message::Vouched;
+
+/// How long an alarm stands after the second of two machines with one number was last heard: it tries far more often.
+const TWIN_ALARM: Duration = Duration::from_secs(120);
+/// Pieces of gossip that wait to be taken in: a few for each node of a large cluster.
+const GOSSIP_QUEUE: usize = 256;
 
 /// What came by the lane for gossip.
 pub type GossipMessage = (NodeId, Vec<u8>);

@@ -12,7 +12,7 @@ use crate::access::Caller;
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE, REPLACED_AFTER};
+use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::cluster::ring::layout::Candidate;
@@ -21,6 +21,9 @@ use ringfort_proto::cluster::ring::what_if;
 use ringfort_proto::control::members::{Change, LayoutCommit, Member, MemberState};
 use ringfort_proto::control::part::{Drain, Part};
 use ringfort_proto::control::{Command, Refused, State};
+
+/// How long one is away before another machine takes its place without a further word: a restart takes less.
+const REPLACED_AFTER: Duration = Duration::from_secs(600);
 
 /// How often an order to go is judged again that another one outran: operators are few.
 const DEPARTURE_TRIES: usize = 5;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use crate::diagnostics::blackbox::holders;
 use crate::diagnostics::doctor::offline;
 use crate::diagnostics::doctor::offline::OfflineError;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{RECOVERY_ASK, RECOVERY_ASK_AGAIN};
 use ringfort_base::time;
 use ringfort_control::recover;
 use ringfort_control::recover::Known;
@@ -34,6 +34,12 @@ use ringfort_store::identity::{Identity, peer};
 
 #[cfg(test)]
 mod tests;
+
+/// How long `ringfort recover control` asks for other nodes before it takes those that did not answer for lost: several
+/// attempts at a connection on a slow line.
+const RECOVERY_ASK: Duration = Duration::from_secs(3);
+/// Between two of these attempts.
+const RECOVERY_ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// A voter, as the survivor sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

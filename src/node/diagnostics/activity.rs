@@ -12,12 +12,16 @@ use crate::diagnostics::series::{Range, Sample, kept};
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{ACTIVITY_FRESH, ACTIVITY_PATIENCE};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::event::Kind;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
+
+/// How old the figures of all machines may be that a page shows: a little less than the beat of live pages.
+const ACTIVITY_FRESH: Duration = Duration::from_secs(4);
+/// How long a page waits for them when nobody has looked before.
+const ACTIVITY_PATIENCE: Duration = Duration::from_millis(300);
 
 /// What is told by marks on a chart: it may be why a line bends.
 const MARKED: [Kind; 6] =

@@ -18,10 +18,7 @@ use crate::diagnostics::logs::LogCounts;
 use crate::diagnostics::series::{Forecast, Range};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    ALARMS_TOLD_MAX, CLOCK_BELIEVED_AFTER, CLOCK_SKEW_DOUBT, CLOCK_SKEW_MAX, FORECAST_ALARM, LATE_PERCENT,
-    MEMBERS_TICK, OVERLAY_BYTES_MAX, SYNC_HANGS, TRANSFER_STUCK,
-};
+use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX, LATE_PERCENT, MEMBERS_TICK, OVERLAY_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_base::time::millis;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
@@ -45,6 +42,17 @@ mod quorum;
 mod rejections;
 mod roots;
 mod twins;
+
+/// For so long clocks have to differ: one that is being set is wrong for a moment.
+const CLOCK_SKEW_DOUBT: Duration = Duration::from_secs(15);
+/// A sync that takes longer is told of while it lasts: the disk hangs.
+const SYNC_HANGS: Duration = Duration::from_secs(3);
+/// What moves and has brought nothing for so long is stuck: a hundred times what a partition without data takes.
+const TRANSFER_STUCK: Duration = Duration::from_secs(60);
+/// Alarms that one node tells another: each kind once for each of many machines.
+const ALARMS_TOLD_MAX: usize = 256;
+/// The disk's end is an alarm when it is nearer: a working day to act in.
+const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
 
 /// What was found so far.
 #[derive(Debug, Default)]

@@ -1,15 +1,19 @@
 //! Any node answers for all: it asks every other one at once, and names those who did not answer.
 
+use std::time::Duration;
+
 use futures_util::future;
 
 use crate::Node;
 use crate::cluster::view::{Lane, NotAnswered};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::DIAGNOSIS_BUDGET;
 use ringfort_base::time;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+
+/// How long all nodes together may take to say what they know of what went wrong: as `WHERE_BUDGET`.
+const DIAGNOSIS_BUDGET: Duration = Duration::from_millis(1500);
 
 /// What one node said, or why it said nothing.
 pub struct NodeReply {

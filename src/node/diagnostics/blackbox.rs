@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -24,11 +25,7 @@ use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    BOOK_SEGMENT_BYTES, BOX_AGAIN, BOX_BYTES_MAX, BOX_EVERY, BOX_INDEX_BYTES_MAX, BOX_LINES_MAX, BOX_LOG_BYTES_MAX,
-    BOX_OTHER_BYTES_MAX, BOX_PAGE_BYTES_MAX, BOX_TAIL_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX,
-    WATCHERS,
-};
+use ringfort_base::limits::{BOOK_SEGMENT_BYTES, BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX};
 use ringfort_base::time;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
@@ -37,6 +34,25 @@ use ringfort_proto::diagnostics::logline;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_store::logbook::read::{Everything, ReadFrom, Reader, Want};
 use ringfort_store::logbook::{Bounds, Writer};
+
+/// Bytes of the log in the box of one watched node: hundreds of thousands of lines.
+const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
+/// Bytes of the indexes in the box of one watched node, far above what those books need.
+const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
+/// Bytes of each other book in the box of one watched node.
+const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Nodes that keep the books of one.
+const WATCHERS: usize = 2;
+/// Bytes of a book that are sent to one who keeps it at a time, once in [`BOX_EVERY`].
+const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
+/// Between two times: what was logged before a sudden death reaches others unless it is of this last moment.
+const BOX_EVERY: Duration = Duration::from_millis(500);
+/// Bytes of a book that are sent to one who begins to keep it, or fell far behind: the last minutes, not all weeks.
+const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// How long one who did not take lines is left alone.
+const BOX_AGAIN: Duration = Duration::from_secs(5);
+/// Lines that are taken from another node at a time.
+const BOX_LINES_MAX: usize = 4096;
 
 /// Where books are, under the data directory.
 pub const DIR: &str = "blackbox";
@@ -321,10 +337,11 @@ fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
 
 #[cfg(test)]
 mod tests {
+    use super::BOX_INDEX_BYTES_MAX;
     use super::{make_room, next_of, open, position_behind, tail};
     use crate::diagnostics::logs;
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::{BOX_BYTES_MAX, BOX_INDEX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
+    use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
     use ringfort_proto::diagnostics::logline::stamp::Stamp;
     use ringfort_proto::diagnostics::logline::{Level, Record};
 

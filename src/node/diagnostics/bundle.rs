@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::future::BoxFuture;
@@ -29,10 +30,7 @@ use crate::diagnostics::series::{Range, Sample};
 use crate::diagnostics::timeline::Filter;
 use crate::error::NodeError;
 use crate::{Node, worker};
-use ringfort_base::limits::{
-    BUNDLE_BYTES_MAX, BUNDLE_CRASHES, BUNDLE_LOG_BYTES, BUNDLE_LOG_LINES, BUNDLE_PART_BUDGET, BUNDLE_SPAN,
-    BUNDLES_KEPT, SMALL_BUNDLE_BYTES_MAX,
-};
+use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_base::{release, time};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::State;
@@ -46,6 +44,19 @@ mod manifest;
 mod names;
 mod report;
 mod secrets;
+
+/// How long one part of a diagnostics bundle may take: a machine that hangs must not keep the others' news back.
+const BUNDLE_PART_BUDGET: Duration = Duration::from_secs(20);
+/// How far back a bundle looks.
+const BUNDLE_SPAN: Duration = Duration::from_secs(3 * 24 * 3600);
+/// Bytes of log lines in a bundle: a bundle has each line three times, and is made in memory.
+const BUNDLE_LOG_BYTES: usize = 32 * 1024 * 1024;
+/// Bytes of a bundle.
+const BUNDLE_BYTES_MAX: usize = 100 * 1024 * 1024;
+/// Bytes of a small one: with base64 around it most mail servers take it.
+const SMALL_BUNDLE_BYTES_MAX: usize = 6 * 1024 * 1024;
+/// Bundles that stay in memory.
+const BUNDLES_KEPT: usize = 2;
 
 /// What is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -14,10 +14,7 @@ use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    CRASH_BYTES_MAX, CRASH_COPIES, CRASH_DELIVERY_EVERY, CRASH_SEARCH_BUDGET, PANIC_KINDS, PANICS_A_MINUTE,
-    PEER_LIST_EVERY,
-};
+use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
 use ringfort_base::{flight, time};
 use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
 use ringfort_proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
@@ -33,6 +30,15 @@ pub mod last_words;
 pub mod panic_hook;
 pub mod refused_start;
 pub mod view;
+
+/// Panics of one kind that are reported a minute; the others are counted in the next report.
+const PANICS_A_MINUTE: usize = 3;
+/// Kinds of panics that are told apart at a time.
+const PANIC_KINDS: usize = 64;
+/// How often what could not be delivered is tried again.
+const CRASH_DELIVERY_EVERY: Duration = Duration::from_secs(15);
+/// How often the list of peers is compared with what is written down, when nothing tells of a change.
+const PEER_LIST_EVERY: Duration = Duration::from_secs(5);
 
 /// A minute.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -310,8 +316,9 @@ impl Node {
 mod tests {
     use std::time::Duration;
 
+    use super::PANIC_KINDS;
+    use super::PANICS_A_MINUTE;
     use super::{Repeats, WINDOW};
-    use ringfort_base::limits::{PANIC_KINDS, PANICS_A_MINUTE};
     use ringfort_base::time;
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::worker;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CUT_FILE_BYTES_MAX, CUT_FILE_EVERY};
+use ringfort_base::limits::CUT_FILE_EVERY;
 use ringfort_base::time;
 use ringfort_net::peer::Peers;
 use ringfort_net::wire::Lane;
@@ -19,6 +19,9 @@ pub mod kept;
 pub mod spare;
 
 pub use fail::{meet_body, meet_feed, meet_request};
+
+/// The longest file that cuts lanes in a drill: the names of four lanes.
+const CUT_FILE_BYTES_MAX: u64 = 1024;
 
 /// Names the file.
 pub const CUT_FILE: &str = "RINGFORT_TEST_CUT_FILE";

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::watch;
@@ -11,7 +12,6 @@ use tokio::sync::watch;
 use crate::Node;
 use crate::cluster::{plan, ring};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{EVENTS_TICK, TIMELINE_LOOK_BACK};
 use ringfort_base::{flight, time};
 use ringfort_control::message;
 use ringfort_proto::access::audit::Chain;
@@ -24,6 +24,11 @@ use ringfort_proto::diagnostics::event::{
     AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, NumberedEvent, Repairs,
 };
 use ringfort_proto::diagnostics::{event, timeline};
+
+/// How often a node looks for what nobody tells it of, such as its own alarms.
+const EVENTS_TICK: Duration = Duration::from_secs(1);
+/// How long the beginning waits for the disk to say how the life before ended.
+const TIMELINE_LOOK_BACK: Duration = Duration::from_secs(2);
 
 /// Names an event: `NODE.START.NUMBER`. Another node, and each life of a node, counts its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

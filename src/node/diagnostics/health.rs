@@ -1,21 +1,30 @@
 //! Checks free disk space and the progress of the index every half second.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::diagnostics::crashes::last_words;
 use crate::{Node, worker};
 use ringfort_base::allocator;
 use ringfort_base::exit;
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{
-    DISK_CHECK_EVERY, INDEX_STALL_ALARM, INDEX_STALL_EXIT, RESTING_LOOKS, RESTING_REQUESTS_MAX,
-};
+use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_store::index::salvage;
 use ringfort_store::roots::Taken;
 use ringfort_store::space;
 use ringfort_store::space::Space;
 
 mod files;
+
+/// Requests between two looks at the disk below which the node rests, probes and scrapes included: memory that a burst
+/// before took goes back then.
+const RESTING_REQUESTS_MAX: u64 = 20;
+/// Looks at the disk after which a node that rests gives memory back again: half a minute.
+const RESTING_LOOKS: u64 = 60;
+/// The index writer may make no progress for this long before an alarm is raised: far above any compaction stall.
+const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
+/// How often free space is looked at: at full speed about 30 MiB are written in between.
+const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// What was found at the last look.
 #[derive(Debug, Clone, Default)]

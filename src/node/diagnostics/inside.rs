@@ -19,10 +19,15 @@ use crate::diagnostics::top_clients::ClientView;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{INSIDE_BYTES_MAX, INSIDE_FILES_MAX, INSIDE_FRESH};
+use ringfort_base::limits::INSIDE_FRESH;
 use ringfort_base::tasks::TaskStats;
 use ringfort_base::{open_files, release, tasks, time};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+
+/// Bytes in which a node says how it is inside: some hundred tasks and keys of the configuration take 40 KiB.
+const INSIDE_BYTES_MAX: usize = 1024 * 1024;
+/// Files that are looked at for it, of each kind: beyond it the figure is too small, and the look still short.
+const INSIDE_FILES_MAX: usize = 20_000;
 
 /// How a node is inside.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

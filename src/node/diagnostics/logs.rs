@@ -8,6 +8,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use std::{io, thread};
 
 use parking_lot::{Condvar, Mutex};
@@ -19,10 +20,7 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 use crate::diagnostics::logs::stderr::StderrWriter;
 use ringfort_base::flight::supervisor_log;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    BOOK_SEGMENT_BYTES, LOG_BYTES_MAX, LOG_LEVEL_FOR_MAX, LOG_LEVELS_MAX, LOG_QUEUE_BYTES_MAX, LOG_QUEUE_LINES_MAX,
-    LOG_SYNC_EVERY, LOG_TARGET_BYTES_MAX, LOG_TICK,
-};
+use ringfort_base::limits::{BOOK_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
 use ringfort_base::module_name;
 use ringfort_base::{flight, time};
 use ringfort_proto::diagnostics::flood::{Flood, Verdict};
@@ -35,6 +33,21 @@ use ringfort_store::logbook::{Bounds, Mark, Writer};
 pub mod layer;
 pub mod merged;
 mod stderr;
+
+/// Bytes of the log of one node: a million lines, which is months of a node at rest and a day of one in trouble.
+const LOG_BYTES_MAX: u64 = 192 * 1024 * 1024;
+/// Lines that wait for the disk: a second of several storms.
+const LOG_QUEUE_LINES_MAX: usize = 8192;
+/// Bytes that wait for the disk.
+const LOG_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// How long the writer of the log rests when nothing comes: what was dropped is told, and a changed level ends, this late.
+const LOG_TICK: Duration = Duration::from_millis(500);
+/// How often the log is synced while lines come: a power cut takes no more than this.
+const LOG_SYNC_EVERY: Duration = Duration::from_secs(5);
+/// Levels that may be changed at a time.
+const LOG_LEVELS_MAX: usize = 32;
+/// How long a level may be changed: over a night in which something is waited for.
+const LOG_LEVEL_FOR_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// In front of every filter, so that one that names them wins. The warnings of `h2` are about what clients send, one for
 /// each frame, and whoever may connect could fill the disk with them. `openraft` tells of every step, and of a node that

@@ -19,7 +19,6 @@ use crate::diagnostics::mail::ledger::Ledger;
 use crate::diagnostics::mail::relay::{COMMAND_PATIENCE, Relay};
 use crate::error::NodeError;
 use crate::{Node, worker};
-use ringfort_base::limits::{MAIL_HANDOVER, MAIL_PART_BYTES, MAIL_PART_BYTES_MIN, MAIL_RETRY_FIRST, MAIL_RETRY_MAX};
 use ringfort_base::{rng, time};
 use ringfort_proto::diagnostics::alarm::{Alarm, Key};
 use ringfort_proto::diagnostics::crash::Short;
@@ -28,6 +27,17 @@ use ringfort_store::data_dir;
 mod ledger;
 mod queue;
 mod relay;
+
+/// How long a mail that the relay did not take is left alone the first time: a relay restarts within that.
+const MAIL_RETRY_FIRST: Duration = Duration::from_secs(10);
+/// The wait doubles up to this: megabytes are not offered every minute for days, and greylisting is over by then.
+const MAIL_RETRY_MAX: Duration = Duration::from_secs(600);
+/// Bytes of a file in one mail: with base64 around it, below the 10 MB that most relays take.
+const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
+/// The same at least, whatever a relay says: the largest bundle has fewer than 1,000 parts.
+const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
+/// Alarms younger than that are mailed by who begins to write for all: the machine before it may not have come to it.
+const MAIL_HANDOVER: Duration = Duration::from_secs(120);
 
 const TICK: Duration = Duration::from_secs(10);
 /// Between two looks for new crash reports: each reads all of them.

@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
@@ -16,7 +17,6 @@ use crate::error::NodeError;
 use crate::worker;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{RESCUE_DISK_PATIENCE, RESCUE_LOOKS_MAX, RESCUE_ROOM_EVERY};
 use ringfort_proto::diagnostics::crash::{CrashId, Report};
 use ringfort_proto::diagnostics::rescue::RescueHandover;
 use ringfort_store::crashes::Crashes;
@@ -31,6 +31,13 @@ pub mod people;
 use examine::{Examining, ExaminingView};
 use look::{DataLocation, LOCK, Overview};
 use people::People;
+
+/// How long a question to the disk may take before it is said that the disk does not answer.
+const RESCUE_DISK_PATIENCE: Duration = Duration::from_secs(5);
+/// Questions to the disk at once: where it hangs, each holds a thread.
+const RESCUE_LOOKS_MAX: usize = 8;
+/// How often the rescue console looks for free space when there was none.
+const RESCUE_ROOM_EVERY: Duration = Duration::from_secs(1);
 
 /// Tells a process that it is the rescue console, and of what.
 pub const RESCUE: &str = "RINGFORT_RESCUE";

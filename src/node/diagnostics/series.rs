@@ -12,12 +12,28 @@ use tokio::task::JoinHandle;
 
 use crate::diagnostics::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, bucket_floor_us};
 use crate::{Node, worker};
-use ringfort_base::limits::{
-    FORECAST_HISTORY_MIN, FORECAST_WINDOW, HISTORY_SAVED_EVERY, SAMPLE_COARSE_EVERY, SAMPLE_EVERY, SAMPLES_COARSE,
-    SAMPLES_FINE, SAMPLES_HOURLY, SAMPLES_LAST_MINUTE, TASK_SAMPLE_EVERY,
-};
+use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::{tasks, time};
 use ringfort_proto::diagnostics::dates;
+
+/// Samples kept at that pace: fifteen minutes, about 35 KiB.
+const SAMPLES_FINE: usize = 180;
+/// How often one is kept for longer.
+const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
+/// Samples kept at that pace: a day, about 280 KiB.
+const SAMPLES_COARSE: usize = 1440;
+/// Samples kept of an hour each: a month, about 140 KiB.
+const SAMPLES_HOURLY: usize = 720;
+/// How often these two are written to the disk, about 150 KiB: after a crash so much is missing in the charts.
+const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
+/// Samples over which the figures of "the last minute" reach.
+const SAMPLES_LAST_MINUTE: usize = 12;
+/// History that a forecast of the disk needs: with less, one preallocated segment would look like a trend.
+const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
+/// History that it looks at: a morning tells more about the evening than yesterday does.
+const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
+/// Between two looks at how busy tasks and threads are.
+const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
 /// A forecast that lies further ahead is none.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);

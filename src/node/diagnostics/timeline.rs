@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -16,10 +17,7 @@ use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    END_FOUND_WITHIN, TIMELINE_BOOK_BYTES, TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, TIMELINE_SEGMENT_BYTES,
-    TIMELINE_WAITING_MAX, WATCH_TICK,
-};
+use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::crash::UNNOTED;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -30,6 +28,15 @@ use ringfort_proto::diagnostics::timeline::{Entry, Linked};
 use ringfort_proto::diagnostics::{dates, timeline};
 use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
 use ringfort_store::logbook::{Bounds, Writer};
+
+/// Bytes of the timeline on disk: entries of about 300, so tens of thousands, the changes of years.
+const TIMELINE_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes of one of its segments: the oldest sixteenth goes at once.
+const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
+/// Entries that wait for the disk: more than a cluster changes while a disk hangs for its longest.
+const TIMELINE_WAITING_MAX: usize = 1000;
+/// How long a node that starts waits for its supervisor's report about the end before it: some ticks of that.
+const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 
 /// Under `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";

@@ -7,9 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::Node;
 use crate::access::Caller;
-use ringfort_base::limits::{ASKERS_MIN, ASKERS_SAMPLED, ASKERS_SHOWN, ASKERS_TOLD_PERCENT, ASKERS_WINDOW};
+use ringfort_base::limits::ASKERS_WINDOW;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
+
+/// Of so many requests one is looked at: whoever asks too much makes thousands.
+const ASKERS_SAMPLED: u64 = 16;
+/// Fewer requests in the window, and it says nothing who made them.
+const ASKERS_MIN: u64 = 1_000;
+/// So many are shown.
+const ASKERS_SHOWN: usize = 5;
+/// Whoever makes so many of a hundred requests is told of where there are too many.
+const ASKERS_TOLD_PERCENT: u64 = 50;
 
 /// What was counted.
 #[derive(Default)]

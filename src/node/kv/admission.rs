@@ -2,19 +2,44 @@
 //! back when dropped; whoever does the work holds it, so that a client that went away frees nothing too early.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::access::Caller;
 use crate::error::NodeError;
-use ringfort_base::limits::{
-    BODY_BYTES_IN_FLIGHT_MAX, EVENT_STREAMS_MAX, LISTS_MAX, LIVE_STREAMS_MAX, LOG_SEARCHES_MAX, LONG_JOBS_MAX,
-    OPERATION_BUDGET, OWNER_STREAMS_MAX, REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, ROWS_ANSWERED_MAX,
-    ROWS_BUDGET, SMALL_BODY_BYTES_IN_FLIGHT_MAX, SMALL_BYTES,
-};
+use ringfort_base::limits::CONNECTIONS_MAX;
+use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
+use ringfort_base::limits::{LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BYTES};
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
+
+/// Streams of events at once: a few programs of each operator. Apart from the console's, so that neither takes the other's.
+pub const EVENT_STREAMS_MAX: usize = 64;
+/// Books that are looked through at a time on one node: each reads a disk and uses a core for a moment.
+const LOG_SEARCHES_MAX: usize = 4;
+/// Streams through the control socket, of events and of live pages. A stream holds its connection as long as somebody looks, so these leave
+/// as many connections again to what the owner wants to know or do meanwhile, the long jobs among it.
+pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
+/// Requests at work at once. Further ones wait in line.
+pub const REQUESTS_MAX: usize = 1024;
+/// Requests that wait in line, one for each connection there may be. Further ones get 503 at once.
+const REQUESTS_WAITING_MAX: usize = CONNECTIONS_MAX;
+/// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
+/// at once: without the wait a node would do little else than refuse.
+pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
+const LISTS_MAX: usize = 32;
+/// Questions of other nodes for rows that are answered at once, apart from lists of this node's own: were they to wait for
+/// the same turns, two nodes full of lists would wait for each other.
+const ROWS_ANSWERED_MAX: usize = 32;
+/// Exports, imports and examinations at once: long work must not keep all threads from short work.
+const LONG_JOBS_MAX: usize = 16;
+/// Bytes of all small request bodies held in memory at once.
+const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
+/// Bytes of all other request bodies held in memory at once.
+const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 
 /// A place, room or turn.
 pub type Permit = OwnedSemaphorePermit;
@@ -171,8 +196,10 @@ mod tests {
 
     use futures_util::FutureExt;
 
+    use super::REQUEST_WAIT_MAX;
+    use super::REQUESTS_MAX;
+    use super::REQUESTS_WAITING_MAX;
     use super::{Permits, take, timeout};
-    use ringfort_base::limits::{REQUEST_WAIT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX};
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {

@@ -19,7 +19,8 @@ use crate::kv::import::exported;
 use crate::kv::list::Range;
 use crate::kv::list::walk::{Ready, Walk};
 use crate::worker;
-use ringfort_base::limits::{EXPORT_AHEAD, OPERATION_BUDGET};
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::limits::ROWS_MAX;
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Definition;
@@ -29,6 +30,10 @@ use ringfort_proto::kv::rows::{Depth, Way};
 
 mod columns;
 pub mod table;
+
+/// Entries of an export that are looked for at a time on this node: so many that each partition is entered seldom, so few
+/// that they take some MiB at most.
+const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
 
 /// Bytes gathered before a piece is handed on.
 const PIECE_BYTES: usize = 64 * 1024;

@@ -1,13 +1,17 @@
 //! The first state of the control plane: this node's own command in a new cluster, else what the cluster sends.
 
+use std::time::Duration;
+
 use crate::open::NodeOpenError;
-use ringfort_base::limits::JOIN_STATE_REMINDER;
 use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::control;
 use ringfort_proto::control::Command;
 use ringfort_store::identity::Identity;
+
+/// How long a node that was let in waits for the cluster's state before it says why it does not come.
+const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
 /// The cluster's first command, where it was not given yet.
 pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {

@@ -13,14 +13,17 @@ use crate::error::NodeError;
 use crate::tasks::TaskService;
 use crate::update::download;
 use crate::worker;
-use ringfort_base::limits::{
-    NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_REFUSED_PAUSE_MAX, TASK_RETRY_MS, TASK_STOP_WAIT,
-};
+use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::{Lease, over_limit};
 use ringfort_proto::tasks::state::Tasks;
+
+/// The longest pause of a node whose program refuses connections.
+const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a node that stops waits for its calls, while it still serves.
+const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
 /// Between two heartbeats of a node: three may get lost.
 const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);

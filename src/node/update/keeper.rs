@@ -18,7 +18,6 @@ use crate::update::{about, io_error};
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{RELEASE_PIECE_BYTES, ROLLBACK_OPEN};
 use ringfort_base::{release, time};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
@@ -28,6 +27,11 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_store::slots;
 use ringfort_store::slots::{Slots, Trial};
+
+/// Bytes of a release that one machine gives another at a time.
+const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
+/// How long the way back stays open where nobody finishes an update.
+const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Has a program look at the files and the configuration of a machine that runs, instead of starting.
 pub const REHEARSAL: &str = "RINGFORT_REHEARSAL";

@@ -16,11 +16,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::limits::AUDIT_ENTRIES_MAX;
 use ringfort_base::{checksum, codec, time};
 
 #[cfg(test)]
 mod tests;
+
+/// Entries that are kept of each chain of the audit, about 3 MiB on every node; older ones are in backups, and in the
+/// logs as long as those are kept.
+pub const AUDIT_ENTRIES_MAX: usize = 10_000;
 
 /// How somebody came in. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::scope::Scope;
 use crate::kv::key;
-use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_BYTES_MAX, TOKEN_AREAS_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
+
+/// Bytes of their names together: one bucket with the longest prefix, so that all tokens fit the control state.
+const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
 /// A bucket, or the keys in it that begin with a prefix. People write it as a key's path has it: `readings/site-7/`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -7,10 +7,17 @@
 //! too. The wait advances only while the node runs, because only then can an operator notice. A clock that runs without
 //! a jump is trusted in the end, whatever it says.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_LOOKS_APART, CLOCK_SET_AT_START, CLOCK_SKEW_MAX};
+use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX};
 use ringfort_base::time::millis;
+
+/// What counts at most of the time between two looks at the clock, which come each second while the node runs.
+const CLOCK_LOOKS_APART: Duration = Duration::from_secs(60);
+/// So long after its start a machine without a battery for its clock is set by the network: that is no alarm.
+const CLOCK_SET_AT_START: Duration = Duration::from_secs(180);
 
 /// Both clocks at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]

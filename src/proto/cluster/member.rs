@@ -22,10 +22,7 @@ use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
 use crate::cluster::member::view::{Link, PeerState, Sight, Status};
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{
-    GOODBYE_EVERY, HEALTH_RECOVERS, HEALTH_SCORE_MAX, KNOCK_FIRST, KNOCK_LONGEST, LAG_PAUSE, LAG_UNHEALTHY,
-    MEMBER_BEAT, MEMBER_MESSAGES_WAITING_MAX, PROBE_ANSWER, PROBE_EVERY, SUSPICION, SWIM_PACKET_BYTES,
-};
+use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
 
 mod clock;
@@ -35,6 +32,29 @@ pub mod view;
 
 #[cfg(test)]
 mod tests;
+
+/// How often a node asks one other whether it lives; each other is asked in turn.
+const PROBE_EVERY: Duration = Duration::from_millis(500);
+/// How long it waits for the answer before it asks others to ask: far above a round trip between sites.
+const PROBE_ANSWER: Duration = Duration::from_millis(250);
+/// How long a suspect may take to object, for an observer in good health; each point of bad health adds as much.
+const SUSPICION: Duration = Duration::from_secs(3);
+/// The worst that a node may think of its own health.
+const HEALTH_SCORE_MAX: u8 = 7;
+/// A turn of the loop that comes later than this is a sign of bad health: two missed answers.
+const LAG_UNHEALTHY: Duration = Duration::from_millis(200);
+/// A turn that comes later than this was a pause: what was due meanwhile is put off by as much.
+const LAG_PAUSE: Duration = Duration::from_millis(500);
+/// Healthy time that takes one point of bad health away.
+const HEALTH_RECOVERS: Duration = Duration::from_secs(5);
+/// The first and the longest wait between two knocks at a node that is not heard: it is knocked at for ever.
+const KNOCK_FIRST: Duration = Duration::from_secs(1);
+/// See [`KNOCK_FIRST`].
+const KNOCK_LONGEST: Duration = Duration::from_secs(8);
+/// How often a node that goes says so, as long as it is there: the first time may get lost.
+const GOODBYE_EVERY: Duration = Duration::from_millis(100);
+/// How often a membership looks at itself where nothing else happens.
+const MEMBER_BEAT: Duration = Duration::from_secs(1);
 
 /// Others that are asked to ask a node that did not answer.
 const INDIRECT: NonZeroUsize = NonZeroUsize::new(3).unwrap();

@@ -2,7 +2,12 @@
 
 use crate::access::scope::Scope;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
-use ringfort_base::limits::{NAME_BYTES_MAX, TOKENS_MAX, USER_SESSIONS_MAX, USERS_MAX};
+use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
+
+/// See `BUCKETS_MAX`.
+const TOKENS_MAX: usize = 10_000;
+/// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
+pub(crate) const USER_SESSIONS_MAX: usize = 16;
 
 impl User {
     fn is_admin(&self) -> bool {

@@ -6,6 +6,7 @@
 //! - A refused join gets the same answer whatever the cause.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,14 +16,22 @@ use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Applied, Birth, Refused, State};
 use crate::kv::bucket::OutOfRange;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{
-    INVITE_TTL_MAX, INVITES_MAX, NODE_ADDRESS_BYTES_MAX, NODE_ADDRESSES_MAX, NODE_URL_BYTES_MAX, NODE_WEIGHT_DEFAULT,
-    NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX, REMOVED_NODES_MAX,
-};
+use ringfort_base::limits::{NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX};
 use ringfort_base::time;
 
 #[cfg(test)]
 pub(super) mod tests;
+
+/// Removed nodes that are remembered by name; their ids are not given again in any case.
+const REMOVED_NODES_MAX: usize = 256;
+/// Bytes of one: the longest DNS name, a colon and a port, and room for brackets and a zone.
+const NODE_ADDRESS_BYTES_MAX: usize = 270;
+/// Bytes of the URL at which devices reach a node.
+const NODE_URL_BYTES_MAX: usize = 512;
+/// Invites that wait to be used, or were used and have not expired.
+const INVITES_MAX: usize = 64;
+/// The longest that one may hold: a token that lies in a mailbox must not open the cluster for ever.
+const INVITE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The zone of a node of which nobody said where it stands.
 pub const ZONE_DEFAULT: &str = "default";

@@ -1,11 +1,12 @@
 //! The control state machine's rules.
 
+use crate::access::audit::AUDIT_ENTRIES_MAX;
 use crate::access::audit::{By, Chain, Outcome, Via};
 use crate::access::scope::Scope;
+use crate::control::access::USER_SESSIONS_MAX;
 use crate::control::{Applied, Birth, Command, Refused, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
-use ringfort_base::limits::{AUDIT_ENTRIES_MAX, USER_SESSIONS_MAX};
 
 fn begun() -> State {
     let mut state = State::default();

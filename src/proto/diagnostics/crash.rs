@@ -7,14 +7,19 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::diagnostics::{dates, old_quotes};
 use ringfort_base::flight::{WorkInProgress, cut};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_EVENTS, CRASH_LINE_BYTES, CRASH_LOG_LINES, CRASH_ROWS,
-};
+use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
 use ringfort_base::{checksum, codec, module_name};
 
 pub mod filter;
 #[cfg(test)]
 mod tests;
+
+/// Lines of the log in a report: what led to it is in the last few.
+const CRASH_LOG_LINES: usize = 50;
+/// Events in a report.
+const CRASH_EVENTS: usize = 50;
+/// Bytes of one line in a report: a long line of the log.
+const CRASH_LINE_BYTES: usize = 2048;
 
 /// Of this layout. A later one only adds members.
 pub const VERSION: u32 = 1;

@@ -8,11 +8,18 @@ use crate::control::members::MemberState;
 use crate::diagnostics::alarm::Key;
 use crate::diagnostics::logline::stamp::Stamp;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{EVENTS_KEPT, REPAIR_REST_LOOKS, REPAIRS_TOGETHER_MS};
 
 pub mod presence;
 #[cfg(test)]
 mod tests;
+
+/// Events that a node keeps for those who come back: a day of a cluster that changes, about 300 KiB.
+const EVENTS_KEPT: usize = 1000;
+/// Looks without a further repair after which it is told how many there were.
+const REPAIR_REST_LOOKS: u8 = 3;
+/// Repairs of one node within this time are one entry: at most thirty an hour, so that a page of them shows some hours also
+/// where all nodes repair all the time; and still within the time in which a cause is looked for (`TIMELINE_CAUSE_MS`).
+const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
 
 /// What is seen at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -142,10 +142,10 @@ pub fn text(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{FIGURES, Figure, Look};
+    use crate::diagnostics::logline::LOG_FIELDS_MAX;
     use crate::diagnostics::logline::stamp::Stamp;
     use crate::diagnostics::logline::{Record, head};
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::LOG_FIELDS_MAX;
 
     #[test]
     fn a_look_is_a_line_and_a_line_a_look() {

@@ -3,7 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use ringfort_base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND, LOG_SITE_TELL_MS};
+/// Lines that one place in the code may log at once: a burst that somebody reads.
+const LOG_SITE_BURST: u32 = 500;
+/// Lines a second that it may log on and on: more is a storm, of which the number says enough.
+const LOG_SITE_PER_SECOND: u32 = 50;
+/// How often such a place's dropped lines are told at most; and how long it must be quiet before they are told without it.
+const LOG_SITE_TELL_MS: u64 = 1000;
 
 /// A thousandth of a line.
 const LINE: u64 = 1000;
@@ -84,8 +89,9 @@ impl<P: Ord + Copy> Flood<P> {
 
 #[cfg(test)]
 mod tests {
+    use super::LOG_SITE_BURST;
+    use super::LOG_SITE_PER_SECOND;
     use super::{Flood, Verdict};
-    use ringfort_base::limits::{LOG_SITE_BURST, LOG_SITE_PER_SECOND};
 
     #[test]
     fn a_place_gets_its_burst_then_its_rate_and_what_is_dropped_is_told_once() {

@@ -15,9 +15,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    BOOK_LINE_BYTES_MAX, LOG_FIELD_BYTES_MAX, LOG_FIELDS_MAX, LOG_MESSAGE_BYTES_MAX, LOG_TARGET_BYTES_MAX,
-};
+use ringfort_base::limits::{BOOK_LINE_BYTES_MAX, LOG_FIELD_BYTES_MAX, LOG_TARGET_BYTES_MAX};
 
 pub mod filter;
 pub mod merge;
@@ -27,6 +25,11 @@ mod tests;
 pub mod text;
 
 use stamp::Stamp;
+
+/// Bytes of the message of a line; what is longer is cut, with a word. Twice this still fits where all of it is escaped.
+const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
+/// Fields of a line, and spans; no call has half as many.
+pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 /// How important a line is; the first is the most important.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

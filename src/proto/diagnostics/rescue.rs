@@ -7,7 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::diagnostics::crash::Kind;
 use ringfort_base::flight::cut;
-use ringfort_base::limits::{RESCUE_AFTER_ENDS, RESCUE_REASON_BYTES_MAX, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
+use ringfort_base::limits::RESCUE_AFTER_ENDS;
+
+/// A worker that lived this long was well: longer than any start but a very long replay takes.
+const WELL_AFTER: Duration = Duration::from_secs(30);
+/// Bytes of what the supervisor tells a rescue console: some numbers and one reason, in an environment variable.
+const RESCUE_WORD_BYTES_MAX: usize = 16 * 1024;
+/// Bytes of the reason in it.
+const RESCUE_REASON_BYTES_MAX: usize = 2048;
 
 /// The first restart is quick; each further one in a row waits longer, up to five seconds.
 const BACKOFF: [Duration; 5] = [
@@ -256,9 +263,11 @@ impl Cause {
 mod tests {
     use std::time::Duration;
 
+    use super::RESCUE_WORD_BYTES_MAX;
+    use super::WELL_AFTER;
     use super::{Cause, LastEnd, Lives, Next, RescueHandover, pause};
     use crate::diagnostics::crash::Kind;
-    use ringfort_base::limits::{RESCUE_AFTER_ENDS, RESCUE_WORD_BYTES_MAX, WELL_AFTER};
+    use ringfort_base::limits::RESCUE_AFTER_ENDS;
 
     const SHORT: Duration = Duration::from_millis(29_999);
 

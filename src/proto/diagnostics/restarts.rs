@@ -6,8 +6,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ringfort_base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
 use ringfort_base::time;
+
+/// Times that a part of the process may fail within [`RESTARTS_WITHIN`] before all of it is begun anew: with its pauses that is
+/// a second and a half, long enough for what was only out of order for a moment.
+const RESTARTS_MAX: usize = 5;
+/// See [`RESTARTS_MAX`].
+const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 
 /// What to do with a part that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,8 +51,9 @@ impl Restarts {
 mod tests {
     use std::time::Duration;
 
+    use super::RESTARTS_MAX;
+    use super::RESTARTS_WITHIN;
     use super::{Restarts, Verdict};
-    use ringfort_base::limits::{RESTARTS_MAX, RESTARTS_WITHIN};
     use ringfort_base::time;
 
     #[test]

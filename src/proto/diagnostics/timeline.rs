@@ -9,10 +9,15 @@ use crate::diagnostics::event::Kind;
 use crate::diagnostics::logline::stamp::Stamp;
 use crate::diagnostics::logline::{Level, Record, text};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
+use ringfort_base::limits::TIMELINE_CAUSE_MS;
 
 #[cfg(test)]
 mod tests;
+
+/// What several nodes tell of one thing within this time is one thing: whoever sees it last does so a few seconds later.
+const TIMELINE_TOGETHER_MS: u64 = 10_000;
+/// What is over for longer than this is not why something happens: an alarm is raised some seconds after what it is about.
+const TIMELINE_OVER_MS: u64 = 5_000;
 
 /// Of lines that are entries.
 pub const TARGET: &str = "timeline";

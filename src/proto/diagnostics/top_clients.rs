@@ -4,9 +4,15 @@
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
-use ringfort_base::limits::{ASKERS_KEPT, ASKERS_STEP, ASKERS_WINDOW};
+use ringfort_base::limits::ASKERS_WINDOW;
 use ringfort_base::time::millis;
+
+/// In steps of this.
+const ASKERS_STEP: Duration = Duration::from_secs(10);
+/// Clients that are counted apart in each step: whoever asks a fiftieth of all is among them.
+const ASKERS_KEPT: usize = 64;
 
 /// Somebody who asks: from there, by that name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,8 +92,8 @@ impl ClientCounts {
 
 #[cfg(test)]
 mod tests {
+    use super::ASKERS_KEPT;
     use super::{Client, ClientCounts};
-    use ringfort_base::limits::ASKERS_KEPT;
 
     fn asker(number: u32) -> Client {
         Client { from: Some(core::net::Ipv4Addr::from(number).into()), name: "devices".into() }

@@ -1,9 +1,14 @@
 //! The watchdog detects a hung process: its heartbeat continues while its runtime makes no progress. A process without
 //! a heartbeat is stopped or starved. The watchdog leaves it alone, because killing it would turn slow into dead.
 
+use std::time::Duration;
+
 use ringfort_base::flight::Beats;
-use ringfort_base::limits::{RUNTIME_SILENCE_MAX, WATCH_GAP};
+use ringfort_base::limits::RUNTIME_SILENCE_MAX;
 use ringfort_base::time::millis;
+
+/// A supervisor that was itself away for so long knows nothing of the time between.
+const WATCH_GAP: Duration = Duration::from_secs(1);
 
 /// What is remembered between two looks.
 #[derive(Debug, Clone, Default)]

@@ -6,8 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
 use crate::tasks::schedule::Schedule;
-use ringfort_base::limits::{TASK_DURATION_MS, TASK_INTERVAL_MS, TASK_TEXT_BYTES_MAX, TASK_TRIES_MAX};
+use ringfort_base::limits::LEDGER_TTL_MS;
+use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::time;
+
+/// Intervals: a takeover fits into the shortest, and the ledger keeps a row for the longest.
+const TASK_INTERVAL_MS: RangeInclusive<u64> = 10_000..=LEDGER_TTL_MS;
+/// `late` and `limit` of a task.
+const TASK_DURATION_MS: RangeInclusive<u64> = 1000..=LEDGER_TTL_MS;
+/// Tries of one run. The pause doubles with each, to more than eight minutes before the last.
+const TASK_TRIES_MAX: u32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {

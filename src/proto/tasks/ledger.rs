@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::tasks::program::Holder;
 use crate::tasks::schedule::Ticks;
 use ringfort_base::codec;
-use ringfort_base::limits::{LEDGER_ROWS_KEPT, LEDGER_ROWS_WAITING_MAX, TASK_TEXT_BYTES_MAX};
+use ringfort_base::limits::{LEDGER_ROWS_KEPT, TASK_TEXT_BYTES_MAX};
+
+/// Rows of a task that wait for the ledger's bucket; while it takes no writes, further ones are added up.
+const LEDGER_ROWS_WAITING_MAX: usize = 50;
 
 /// The bucket of all ledgers. No bucket of a user can have this name, and no request for values reaches it.
 pub const BUCKET: &str = "~runs";

@@ -5,7 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
-use ringfort_base::limits::{NODE_PATIENCE_MS, PATIENCE_MS, PROGRAM_LISTED_MS, PROGRAM_NAME_BYTES_MAX, PROGRAMS_MAX};
+use ringfort_base::limits::{NODE_PATIENCE_MS, PATIENCE_MS};
+
+/// Programs that the leader keeps in memory.
+const PROGRAMS_MAX: usize = 1000;
+/// Bytes of a program's name: that of a task, and a suffix.
+const PROGRAM_NAME_BYTES_MAX: usize = 80;
+/// How long a silent program stays in the list, for an operator who looks for it.
+const PROGRAM_LISTED_MS: u64 = 60_000;
 
 /// One process of a program. Its text has all three fields, so it stays good at any node and under any leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,10 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
-use ringfort_base::limits::TICKS_PER_ROW_MAX;
 use ringfort_base::time;
+
+/// Ticks of a cron expression that one row counts. They are computed one by one while heartbeats wait.
+const TICKS_PER_ROW_MAX: u64 = 20_000;
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

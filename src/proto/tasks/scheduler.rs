@@ -18,10 +18,13 @@ use crate::tasks::ledger::{End, Outcome, Try};
 use crate::tasks::program::{Holder, Life, Program, Programs};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
-use ringfort_base::limits::{
-    LEADER_GAP_MS_MAX, PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TASK_STARTS_PER_S_MAX,
-};
+use ringfort_base::limits::{PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
 use ringfort_base::time;
+
+/// Tries that start in one second; further ones wait. Each costs the control group two commands.
+const TASK_STARTS_PER_S_MAX: usize = 20;
+/// A leader that stood still or had no majority for this long may have missed heartbeats, and counts silence anew.
+const LEADER_GAP_MS_MAX: u64 = 1500;
 
 /// What nodes ask the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,8 +16,11 @@ use crate::tasks::definition::{Definition, On};
 use crate::tasks::ledger::{End, Outcome, Row, Rows, Try};
 use crate::tasks::program::{Holder, Life};
 use crate::tasks::schedule::{Schedule, Ticks, tick_text};
-use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX, TASKS_MAX};
+use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX};
 use ringfort_base::shared::Shared;
+
+/// Tasks of a cluster. At the shortest interval they make `TASK_STARTS_PER_S_MAX` starts.
+const TASKS_MAX: usize = 200;
 
 /// Fences jump by this where the latest ones may be lost: more tries than a task has in a thousand years.
 pub const FENCE_JUMP: u64 = 1 << 32;

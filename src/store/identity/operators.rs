@@ -12,8 +12,13 @@ use crate::data_dir;
 use crate::identity::IdentityError;
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
-use ringfort_base::limits::{NAME_BYTES_MAX, OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
+use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 use ringfort_proto::access::scope::Scope;
+
+/// Bytes of a password's hash: argon2id's are about a hundred.
+const PASSWORD_HASH_BYTES_MAX: usize = 256;
+/// Bytes of the file with all operators: the longest entry of each of them.
+const OPERATORS_BYTES_MAX: usize = 1024 * 1024;
 
 const FILE: &str = "operators";
 /// Of this layout.
@@ -89,8 +94,10 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
+    use super::OPERATORS_BYTES_MAX;
+    use super::PASSWORD_HASH_BYTES_MAX;
     use super::{FILE, Operator, Operators, read, write};
-    use ringfort_base::limits::{OPERATORS_BYTES_MAX, PASSWORD_HASH_BYTES_MAX, USERS_MAX};
+    use ringfort_base::limits::USERS_MAX;
     use ringfort_proto::access::scope::Scope;
 
     fn ann() -> Operators {

@@ -13,8 +13,12 @@ use crate::identity::{AUTHORITY_FILE, Identity, IdentityError};
 use crate::{data_dir, identity};
 use ringfort_base::file;
 use ringfort_base::file::Privacy;
-use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_BACKDATE, SERVER_CERTIFICATE_VALID};
+use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
 use ringfort_proto::access::certificate;
+
+/// How long before its making it is already valid, for clients whose clocks are behind.
+const SERVER_CERTIFICATE_BACKDATE: Duration = Duration::from_secs(2 * 24 * 3600);
+const _: () = assert!(SERVER_CERTIFICATE_VALID.as_secs() + SERVER_CERTIFICATE_BACKDATE.as_secs() <= 398 * 24 * 3600);
 
 const SERVER_FILE: &str = "server.pem";
 

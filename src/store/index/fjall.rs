@@ -24,8 +24,12 @@ use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
 use crate::index::{Change, Index, IndexError, Visit, voice};
-use ringfort_base::limits::{INDEX_CACHE_BYTES, INDEX_MEMTABLE_BYTES};
 use ringfort_base::time;
+
+/// fjall's block cache.
+const INDEX_CACHE_BYTES: u64 = 16 * 1024 * 1024;
+/// fjall's memtable: a larger one means fewer compactions, and more memory while writes go on.
+const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The one keyspace.
 const KEYSPACE: &str = "objects";
@@ -307,8 +311,8 @@ mod tests {
     use fjall::AbstractTree;
 
     use super::FjallIndex;
+    use super::INDEX_MEMTABLE_BYTES;
     use crate::index::{Change, Index};
-    use ringfort_base::limits::INDEX_MEMTABLE_BYTES;
     use ringfort_base::time;
 
     fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {

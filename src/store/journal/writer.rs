@@ -18,11 +18,17 @@ use crate::disk::Disk;
 use crate::journal::log::{Log, Segment};
 use crate::journal::needed::Needed;
 use crate::journal::{JournalError, Position, format, log};
-use ringfort_base::limits::{
-    GROUP_BYTES_MAX, GROUP_GATHER_MAX, JOURNAL_MARK_IDLE, JOURNAL_QUEUE_BYTES_MAX, MERGED_BYTES_MAX,
-};
+use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge::{SYNC_BUCKETS, sync_bucket};
+
+/// Bytes waiting for the journal's writer before new writes are refused with 503.
+const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// How long the journal must be idle before the mark behind the last group is synced.
+pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
+/// The longest the journal's writer waits for the writers of the last group to come back before it starts the next.
+/// Measured: a group of 20 and more keeps the cost of a sync per write below that of the request around it.
+const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
 /// A record's place in the order of all records since this open, from 1.
 pub type Sequence = u64;

@@ -19,11 +19,18 @@ use crate::partition::scan::end_of_bucket;
 use crate::partition::{Shared, record};
 use ringfort_base::allocator;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{
-    CHECKPOINT_BYTES, CHECKPOINT_IDLE, INDEX_BATCH_BYTES, INDEX_BATCH_DELAY, INDEX_STALL_EXIT,
-};
+use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
+
+/// Journal written since the index was last proven before it is proven again, so that replay stays about a second.
+const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
+/// Idle time after which unproven writes are flushed: frees the memtables' memory and makes the next start instant.
+const CHECKPOINT_IDLE: Duration = Duration::from_secs(5);
+/// The index takes durable records in batches of this size, or after the delay, or at once when a scan waits for them.
+const INDEX_BATCH_BYTES: u64 = 2 * 1024 * 1024;
+/// See [`INDEX_BATCH_BYTES`].
+const INDEX_BATCH_DELAY: Duration = Duration::from_millis(500);
 
 /// Removals free space only once they are in tables. A trickle of writes would keep them in memory for days.
 const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);

@@ -19,10 +19,13 @@ use crate::partition::follow::{Follower, IndexWriter, Progress};
 use crate::partition::record::Record;
 use crate::partition::{Shared, Store, empty_partitions, record};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId};
-use ringfort_base::limits::{FIRST_SEGMENT_BYTES, SEGMENT_BYTES};
+use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
+
+/// Bytes of every later segment, filled in the background: about a second of writing at full speed.
+const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Sizes of a node's journal.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };

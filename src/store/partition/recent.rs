@@ -6,9 +6,12 @@ use std::sync::Arc;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use ringfort_base::limits::{PARTITIONS, RECENT_BYTES};
+use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
+
+/// Objects that were read or written lately.
+const RECENT_BYTES: usize = 16 * 1024 * 1024;
 
 #[derive(Clone)]
 struct Size;

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::{Bench, MIB, WellBehaved};
 use crate::support::call;
-use ringfort::base::limits::H2_CONTROL_FRAMES_MAX;
+use ringfort::http::frames::H2_CONTROL_FRAMES_MAX;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use ringfort::base::id::NodeId;
-use ringfort::base::limits::CRASHES_PER_NODE_MAX;
 use ringfort::base::time;
 use ringfort::node::diagnostics::logs::{read_mark, reader};
 use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort::proto::diagnostics::logline::Record;
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
+use ringfort::store::crashes::CRASHES_PER_NODE_MAX;
 use ringfort::store::crashes::Crashes;
 use ringfort::store::logbook::{Bounds, Writer};
 use rustix::process::Signal;

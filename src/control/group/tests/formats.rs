@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use crate::consensus::Consensus;
+use crate::group::handle::CONTROL_STATE_BYTES_MAX;
 use crate::group::tests::{begin, birth};
 use crate::group::{Birth, Group};
 use crate::lane::Nobody;
 use crate::log::record::{Base, Record};
+use crate::message::CONTROL_WORD_BYTES_MAX;
 use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame};
 use crate::snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_STATE_BYTES_MAX, CONTROL_WORD_BYTES_MAX};
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;

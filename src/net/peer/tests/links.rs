@@ -140,7 +140,7 @@ async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
     let before = one.peers.links()[0].last_heard.unwrap();
     // More signs of life than fit before silence would end it.
-    let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + ringfort_base::limits::PEER_PING_EVERY;
+    let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
     eventually("it is heard of", || one.peers.links()[0].last_heard.unwrap() > enough).await;
     assert_eq!((one.count(Count::Connected), one.count(Count::FellSilent)), (4, 0));
     assert_eq!((two.count(Count::Connected), two.count(Count::FellSilent)), (4, 0));

@@ -15,6 +15,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::{Authority, Node, PATIENCE, eventually, pair};
+use crate::peer::GUESTS_MAX;
+use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::Count;
 use crate::peer::guest::AskError;
 use crate::peer::twins::DuplicateNode;
@@ -25,7 +27,7 @@ use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
 use crate::wire::{Frame, Kind, Lane};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{ARRIVALS_MAX, GUEST_FRAME_BYTES_MAX, GUESTS_MAX};
+use ringfort_base::limits::GUEST_FRAME_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 
 /// A caller that believes anybody.

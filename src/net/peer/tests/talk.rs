@@ -7,10 +7,12 @@ use futures_util::future::join_all;
 
 use super::{PATIENCE, eventually, pair};
 use crate::peer::count::Count;
+use crate::peer::lane::PEER_CALLS_MAX;
+use crate::peer::serve::PEER_QUESTIONS_MAX;
 use crate::peer::{CallError, NotSent};
 use crate::wire::{BODY_BYTES_MAX, Lane};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{PEER_CALLS_MAX, PEER_MESSAGE_BYTES_MAX, PEER_QUESTIONS_MAX};
+use ringfort_base::limits::PEER_MESSAGE_BYTES_MAX;
 
 #[tokio::test]
 async fn messages_and_questions_go_both_ways_on_every_lane() {

@@ -2,18 +2,34 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
+use std::time::Duration;
 
 use crate::Node;
 use crate::access::Caller;
 use crate::access::session::{SignInError, claim, link};
 use ringfort_base::checksum::HmacKey;
-use ringfort_base::limits::{
-    AUDIT_FAILURES_APART_MAX, AUDIT_FAILURES_EVERY, SIGN_IN_FORGET, SIGN_IN_FREE_PER_ACCOUNT, SIGN_IN_FREE_PER_ADDRESS,
-    SIGN_IN_RECORDS_MAX, SIGN_IN_WAIT_FIRST, SIGN_IN_WAIT_PER_ACCOUNT_MAX, SIGN_IN_WAIT_PER_ADDRESS_MAX,
-};
 use ringfort_base::time;
 use ringfort_proto::access::throttle::{Key, Rule, Throttle};
 use ringfort_proto::control::Command;
+
+/// Failed sign-ins of one account from one address before each costs a wait: typing mistakes are free.
+const SIGN_IN_FREE_PER_ACCOUNT: u32 = 5;
+/// The longest wait for one account from one address: about 300 guesses a day.
+const SIGN_IN_WAIT_PER_ACCOUNT_MAX: Duration = Duration::from_secs(300);
+/// Failed sign-ins of one address before each costs a wait: several people may share it.
+const SIGN_IN_FREE_PER_ADDRESS: u32 = 20;
+/// The longest wait of one address: others behind it must get a turn.
+const SIGN_IN_WAIT_PER_ADDRESS_MAX: Duration = Duration::from_secs(60);
+/// The first wait; each further failure doubles it.
+const SIGN_IN_WAIT_FIRST: Duration = Duration::from_secs(1);
+/// Failures are forgotten after this much quiet: longer than any wait.
+const SIGN_IN_FORGET: Duration = Duration::from_secs(1800);
+/// Accounts and addresses remembered for it, about 2 MiB; beyond it the one not seen for longest is forgotten.
+const SIGN_IN_RECORDS_MAX: usize = 20_000;
+/// At most one entry a minute tells of the failed sign-ins of one account from one address; the next counts the rest.
+const AUDIT_FAILURES_EVERY: Duration = Duration::from_secs(60);
+/// Accounts and addresses told apart in that; the others count together, so that nobody floods the audit.
+const AUDIT_FAILURES_APART_MAX: usize = 8;
 
 /// An attempt that was taken.
 pub struct Attempt {

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use crate::access::Caller;
 use crate::error::NodeError;
 use crate::{Node, access};
-use ringfort_base::limits::SIGN_IN_LINKS_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, time};
 use ringfort_proto::access::maker::Maker;
 use ringfort_proto::control::{Command, Refused, State};
+
+/// One-time sign-in links that wait to be used; each is asked for by an admin.
+const SIGN_IN_LINKS_MAX: usize = 64;
 
 /// What wrong codes count under, which can be no user's name.
 pub(super) const THROTTLED_AS: &str = "<link>";

@@ -10,10 +10,13 @@ use crate::cluster::view::View;
 use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_PAGE_BYTES, HANDOFF_PAGE_OBJECTS};
+use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::message::{Response, Sealed, Why, WireKey};
+
+/// Bytes of objects in one page of a partition on its way: with everything around it, within a frame.
+const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
 
 /// What is walked for a page: these buckets of a partition, behind this place.
 pub(crate) struct Walk {

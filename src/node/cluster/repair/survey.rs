@@ -10,10 +10,7 @@ use crate::error::NodeError;
 use crate::kv::mint::memory;
 use crate::{Node, worker};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{
-    REPAIR_OVERLAY_BYTES, SURVEY_AGAIN, SURVEY_BUSY, SURVEY_BYTES_PER_SECOND, SURVEY_BYTES_PER_SECOND_ALONE,
-    SURVEY_FAILED, SURVEY_PAGE_BYTES, SURVEY_QUIET, SURVEY_TICK,
-};
+use ringfort_base::limits::{REPAIR_OVERLAY_BYTES, SURVEY_BYTES_PER_SECOND, SURVEY_QUIET, SURVEY_TICK};
 use ringfort_base::time;
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::{merkle, purge};
@@ -21,6 +18,17 @@ use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Content, Object};
 use ringfort_store::journal::writer::Sequence;
+
+/// How often one is looked through that is written to all the time.
+const SURVEY_BUSY: Duration = Duration::from_secs(10);
+/// How often one that nobody writes to is read as a whole, so that damage on its disk is found before it is on two.
+const SURVEY_AGAIN: Duration = Duration::from_secs(24 * 3600);
+/// How long one that cannot be read to its end is left alone: damage does not pass by itself.
+const SURVEY_FAILED: Duration = Duration::from_secs(60);
+/// Bytes surveyed a second when there is no other owner to compare with: nobody waits for it.
+const SURVEY_BYTES_PER_SECOND_ALONE: u64 = 4 * 1024 * 1024;
+/// Bytes read at a time, between two rests.
+const SURVEY_PAGE_BYTES: u64 = 1024 * 1024;
 
 /// What was found in a partition.
 #[derive(Debug, Clone)]

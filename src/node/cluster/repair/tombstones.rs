@@ -15,7 +15,7 @@ use crate::error::NodeError;
 use crate::kv::mint::memory;
 use crate::{Node, worker};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, PURGE_AGAIN, PURGE_TICK, TOMBSTONES_AT_ONCE};
+use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
 use ringfort_base::time;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::{Effect, Purge};
@@ -23,6 +23,13 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response, Why, WireKey};
 use ringfort_store::partition::{Decision, StoreError};
+
+/// How often it is looked for tombstones that may go.
+const PURGE_TICK: Duration = Duration::from_secs(1);
+/// How long a partition is left alone after its tombstones went, or did not: some member is away, or some owner is behind.
+const PURGE_AGAIN: Duration = Duration::from_secs(10);
+/// Tombstones of one partition that all members are asked about at a time: with the longest keys 512 KiB.
+const TOMBSTONES_AT_ONCE: usize = 500;
 
 /// Keys with the fingerprints of their objects.
 type Tombstones = Vec<(IndexKey, u64)>;

@@ -7,8 +7,10 @@ use serde_json::Value;
 use crate::Node;
 use crate::diagnostics::alarms::AllAlarms;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ALIKE_MACHINES_MIN;
 use ringfort_proto::diagnostics::alarm::Alarm;
+
+/// So many machines that all say the same of themselves are said to share the cause: two may have the same accident.
+const ALIKE_MACHINES_MIN: usize = 3;
 
 impl Node {
     fn machines(&self) -> BTreeSet<NodeId> {

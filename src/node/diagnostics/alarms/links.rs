@@ -4,11 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BREAKS_MIN, FLAPS_MIN, FLAPS_WINDOW, LINK_SLOW};
+use ringfort_base::limits::FLAPS_WINDOW;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+
+/// So many missed answers of one node raise an alarm: one is a moment's load, and two may be the same one seen by two.
+const FLAPS_MIN: usize = 3;
+/// Round trips to another machine that take longer are told of: two continents are 200 ms apart.
+const LINK_SLOW: Duration = Duration::from_millis(250);
+/// So many broken connections in a minute raise an alarm: a machine that restarts makes one or two.
+const BREAKS_MIN: usize = 6;
 
 /// `from`: who does not reach it; `why` begins with a blank.
 pub(super) fn of_link(node: NodeId, member: &Member, seen: &PeerState, from: &str, why: &str) -> Option<Finding> {

@@ -2,16 +2,24 @@
 //! removed.
 
 use std::path::Path;
+use std::time::Duration;
 
 use crate::Node;
 use crate::diagnostics::inside::procfs;
 use crate::diagnostics::inside::procfs::{Paging, ProcessorLimit, ThreadLimit};
-use ringfort_base::limits::{FAULTS_PER_S, FILES_MET_WITHIN, STARVED_PERCENT};
 use ringfort_base::{open_files, program, release, time};
 use ringfort_proto::control::restore;
 use ringfort_proto::control::update::Progress;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+
+/// Within this time a node that met the limit of its open files tells of it: whoever waits is accepted again and again.
+const FILES_MET_WITHIN: Duration = Duration::from_secs(5);
+/// Hundredths of it from which on a node gets too little of its processor: with two programs for each core it is late for a
+/// tenth of the time.
+const STARVED_PERCENT: u64 = 40;
+/// With so many major page faults a second, requests wait for memory: each takes some milliseconds of a disk.
+const FAULTS_PER_S: u64 = 50;
 
 impl Node {
     pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {

@@ -6,12 +6,15 @@ use crate::Node;
 use crate::cluster::links::margin;
 use crate::cluster::view::now_ms;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{ALARM_NAMES_MAX, UNHEARD_DOUBT};
+use ringfort_base::limits::UNHEARD_DOUBT;
 use ringfort_base::time::millis;
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+
+/// Machines that an alarm names: what is read at a glance.
+const ALARM_NAMES_MAX: usize = 5;
 
 impl Node {
     pub(super) fn of_quorums(&self, state: &State) -> Vec<Finding> {

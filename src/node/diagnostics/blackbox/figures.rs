@@ -16,9 +16,7 @@ use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    BOOK_PAGE_LINES_MAX, FIGURES_BOOK_BYTES, FIGURES_EVERY, FIGURES_SEGMENT_BYTES, RUNTIME_BEAT,
-};
+use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
@@ -26,6 +24,14 @@ use ringfort_proto::diagnostics::figures::{Figure, Look};
 use ringfort_proto::diagnostics::logline;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_store::logbook::{Bounds, Writer};
+
+/// Between two looks at the figures that explain an end: whatever grows until it ends a process does so over several of
+/// them, and a day of them is 5 MiB.
+const FIGURES_EVERY: Duration = Duration::from_secs(10);
+/// Bytes of the figures of one node on its disk: three days.
+const FIGURES_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes of one of its segments: the oldest sixteenth goes at once.
+const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
 /// Under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";

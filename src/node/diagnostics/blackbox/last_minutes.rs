@@ -18,13 +18,20 @@ use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{INSIDE_FRESH, LAST_ENTRIES, LAST_FIGURES, LAST_LINES};
+use ringfort_base::limits::INSIDE_FRESH;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::figures;
 use ringfort_proto::diagnostics::figures::{FIGURES, Look};
 use ringfort_proto::diagnostics::logline::Record;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
+
+/// Looks at the figures that are shown of a node that is gone: its last fifteen minutes.
+const LAST_FIGURES: usize = 90;
+/// Lines of the log that are shown of it.
+const LAST_LINES: usize = 20;
+/// Entries of the timeline, and crash reports.
+const LAST_ENTRIES: usize = 10;
 
 /// How a node is inside, or was at its end.
 #[derive(Debug, Clone, PartialEq, Serialize)]

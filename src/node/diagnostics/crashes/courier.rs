@@ -13,8 +13,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    COURIER_BUDGET, COURIER_TURN, CRASH_BYTES_MAX, CRASH_COPIES, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX,
-    PEER_LIST_BYTES_MAX, PEERS_MAX,
+    COURIER_BUDGET, CRASH_BYTES_MAX, CRASH_COPIES, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX,
 };
 use ringfort_base::time;
 use ringfort_net::peer::courier;
@@ -25,6 +24,11 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::peer;
 use ringfort_store::{data_dir, identity};
+
+/// How long the courier waits for one peer: a connection, a handshake, one synced file.
+const COURIER_TURN: Duration = Duration::from_secs(3);
+/// Bytes of the list of peers that a courier reads.
+const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
 /// Tells a process that it is a courier, and of which report, which is its standard input.
 pub const COURIER: &str = "RINGFORT_COURIER";

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{OnceLock, mpsc};
 use std::thread;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -11,12 +12,16 @@ use crate::Node;
 use crate::cluster::view::now_ms;
 use ringfort_base::flight::cut;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{LAST_WORDS, LAST_WORDS_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
 use ringfort_proto::diagnostics::crash;
 use ringfort_proto::diagnostics::crash::Report;
 use ringfort_proto::message::Notice;
+
+/// How long a process that ends itself speaks with its peers before.
+const LAST_WORDS: Duration = Duration::from_millis(150);
+/// Bytes of such last words.
+const LAST_WORDS_BYTES_MAX: usize = 512;
 
 /// How much earlier than the last sign of life last words may come: those travel on different lanes. Less than any restart
 /// takes, so that they are not taken for those of the next life.

@@ -9,9 +9,11 @@ use tokio::sync::mpsc;
 
 use crate::worker;
 use ringfort_base::flight::PanicRecord;
-use ringfort_base::limits::PANICS_WAITING;
 use ringfort_base::{flight, time};
 use ringfort_proto::diagnostics::crash;
+
+/// Reports of a living process' panics that wait to be written: more than that in one instant say the same.
+const PANICS_WAITING: usize = 16;
 
 /// Frames of our own that are logged with a panic.
 const FRAMES_LOGGED: usize = 8;

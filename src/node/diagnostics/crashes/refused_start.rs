@@ -3,17 +3,22 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::diagnostics::crashes::{classify, courier};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
-use ringfort_base::limits::{COURIER_BUDGET, REFUSAL_AGAIN};
+use ringfort_base::limits::COURIER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort_proto::diagnostics::dates;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::{data_dir, identity};
+
+/// A start that is refused again for the same reason within this time is not told once more: what starts it does so each few
+/// seconds, and others would hear of nothing else.
+const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
 
 /// Tells the others, as far as the directory says who this node is and whom to tell, and no other process has it: that one
 /// runs, whatever somebody starts beside it. Returns after [`COURIER_BUDGET`] at the latest.

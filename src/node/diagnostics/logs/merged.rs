@@ -2,6 +2,7 @@
 //! are marked as such.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future;
 use serde::Serialize;
@@ -13,7 +14,7 @@ use crate::error::NodeError;
 use crate::{Node, worker};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES, LOG_SEARCH_BUDGET};
+use ringfort_base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES};
 use ringfort_base::time;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
@@ -25,6 +26,10 @@ use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Key, Level, Record, merge, text};
 use ringfort_proto::diagnostics::{dates, logline};
 use ringfort_store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
+
+/// How long one node looks through a book for one page: with the way there and back less than what a person notices. What it
+/// has not looked through by then is the next page's.
+const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
 /// What is asked of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,7 +13,8 @@ use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-use ringfort_base::limits::SHOWN_PATIENCE_MS;
+/// Milliseconds that a line of the log waits for who reads standard error: a terminal that draws is back within that.
+const SHOWN_PATIENCE_MS: i64 = 20;
 
 /// Who shows lines.
 #[derive(Debug)]

@@ -6,11 +6,14 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use ringfort_base::limits::{MAIL_ALARMS_PER_HOUR, MAIL_KEPT};
+use ringfort_base::limits::MAIL_KEPT;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::crash::{CrashId, Short};
 use ringfort_proto::diagnostics::dates;
 use ringfort_store::data_dir;
+
+/// Mails about alarms in an hour: who reads them has seen enough.
+const MAIL_ALARMS_PER_HOUR: u32 = 6;
 
 /// Beside the mails that wait.
 const FILE: &str = "ledger.json";

@@ -13,7 +13,7 @@ use crate::diagnostics::logs::merged::{LineView, LogPage, LogQuery};
 use crate::diagnostics::{blackbox, logs};
 use crate::error::NodeError;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CRASH_SEARCH_BUDGET, RESCUE_LOG_LINES, RESCUE_ROOM_BYTES, RESCUE_ROOM_GAIN_BYTES};
+use ringfort_base::limits::CRASH_SEARCH_BUDGET;
 use ringfort_base::{release, time};
 use ringfort_proto::diagnostics::crash::filter::Filter;
 use ringfort_proto::diagnostics::crash::{Kind, Short};
@@ -26,6 +26,14 @@ use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, space};
+
+/// Lines of the log on the first page and at a terminal.
+const RESCUE_LOG_LINES: usize = 20;
+/// Free bytes below which a disk counts as full for a node that does not come up, where that is less than a twentieth of it: a
+/// start writes a segment of the journal and some tables.
+const RESCUE_ROOM_BYTES: u64 = 64 * 1024 * 1024;
+/// So much more room than there was is worth a try: it is what somebody made.
+const RESCUE_ROOM_GAIN_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Reports in one view: those of a loop, and some of before.
 const CRASHES_SHOWN: usize = 10;

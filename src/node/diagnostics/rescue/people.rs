@@ -15,7 +15,7 @@ use crate::access::session::guard::Guard;
 use crate::access::session::{Session, SignInError};
 use crate::diagnostics::rescue::Rescue;
 use crate::error::NodeError;
-use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, RESCUE_SESSIONS_MAX, SESSION_TTL};
+use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, time};
 use ringfort_proto::access::audit::Via;
@@ -23,6 +23,9 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::SessionKey;
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::Operator;
+
+/// Browsers signed in to a rescue console at once; the oldest goes.
+const RESCUE_SESSIONS_MAX: usize = 64;
 
 /// What is kept in memory for those who want in.
 pub(super) struct People {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::{Counters, Forecast, OperationSample, Range, Sample, Series, kept};
+use crate::diagnostics::series::SAMPLES_COARSE;
+use crate::diagnostics::series::SAMPLES_FINE;
 use crate::diagnostics::telemetry::{Operation, Telemetry};
 use ringfort_base::codec;
-use ringfort_base::limits::{SAMPLES_COARSE, SAMPLES_FINE};
 
 const MIB: u64 = 1024 * 1024;
 

@@ -11,12 +11,18 @@ use tokio::process::{Child, Command};
 use crate::diagnostics::rescue::{AGAIN, RESCUE};
 use crate::diagnostics::supervisor::{Supervisor, WORKER_OF};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{RESCUE_RETRY, RESCUE_STOP, WATCH_TICK};
+use ringfort_base::limits::WATCH_TICK;
 use ringfort_base::{program, time};
 use ringfort_proto::diagnostics::rescue;
 use ringfort_proto::diagnostics::rescue::RescueHandover;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
+
+/// How long a rescue console is served before a worker is tried again: what went away by itself, such as a full disk or a
+/// machine short of memory, is noticed soon, and an operator is not interrupted at every page.
+const RESCUE_RETRY: Duration = Duration::from_secs(300);
+/// How long a rescue console may take to end when it is told to: it holds nothing that must be saved.
+const RESCUE_STOP: Duration = Duration::from_secs(3);
 
 /// How a rescue console ended.
 enum End {

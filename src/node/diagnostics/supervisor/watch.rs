@@ -15,13 +15,15 @@ use crate::diagnostics::inside::procfs::Group;
 use crate::diagnostics::logs::Logs;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::ABORT_PATIENCE;
 use ringfort_base::{file_size, flight, time};
 use ringfort_proto::diagnostics::crash::{Disk, Kind, Memory, Report};
 use ringfort_proto::diagnostics::rescue::LastEnd;
 use ringfort_proto::diagnostics::watchdog::Watchdog;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::{data_dir, identity, space};
+
+/// How long a process that was told to abort may take before it is killed.
+const ABORT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Of so many looks one goes to what the worker uses: every two seconds.
 const VITALS_EVERY: u32 = 8;

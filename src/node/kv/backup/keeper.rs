@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use std::{fs, io};
 
 use tokio::sync::mpsc;
@@ -17,11 +18,13 @@ use crate::kv::backup::Backups;
 use crate::kv::backup::{BackupFile, files};
 use crate::kv::export::Pieces;
 use crate::worker;
-use ringfort_base::limits::BACKUP_TICK;
 use ringfort_base::time;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::Schedule;
+
+/// How often a node looks whether a backup is due.
+const BACKUP_TICK: Duration = Duration::from_secs(60);
 
 const KEEPING: &str = "keeping a backup";
 /// Bytes read at a time.

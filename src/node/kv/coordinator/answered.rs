@@ -7,7 +7,9 @@ use parking_lot::Mutex;
 
 use crate::kv::coordinator::Done;
 use ringfort_base::id::OpId;
-use ringfort_base::limits::ANSWERS_KEPT_MAX;
+
+/// Answers to writes with an `Idempotency-Key` that a node keeps in memory: some 1 MiB.
+const ANSWERS_KEPT_MAX: usize = 4096;
 
 /// The latest answers of this node, the oldest first.
 #[derive(Default)]
@@ -32,10 +34,10 @@ impl Answered {
 
 #[cfg(test)]
 mod tests {
+    use super::ANSWERS_KEPT_MAX;
     use super::Answered;
     use crate::kv::coordinator::Done;
     use ringfort_base::id::OpId;
-    use ringfort_base::limits::ANSWERS_KEPT_MAX;
     use ringfort_proto::kv::causal::Context;
     use ringfort_proto::kv::object::Stamp;
 

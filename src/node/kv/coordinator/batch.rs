@@ -10,11 +10,14 @@ use crate::kv::coordinator::batcher::Turn;
 use crate::kv::coordinator::timer::Timer;
 use crate::kv::coordinator::write::{Event, Run, Step};
 use crate::worker;
-use ringfort_base::limits::{ANSWER_BUDGET, WRITE_BATCH_BYTES};
+use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time;
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_store::partition::Pending;
+
+/// Bytes of objects in one message of a batch of writes. A larger object goes alone.
+const WRITE_BATCH_BYTES: usize = 128 * 1024;
 
 impl Keys {
     /// Drives a write to its end, also past its answer and when its client has gone.

@@ -1,11 +1,15 @@
 //! Collects the writes for the next batch. The first write claims the batch, and the others join it until it starts.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use ringfort_base::limits::{WRITE_BATCH_WAIT_MAX, WRITE_BATCHES_AT_ONCE};
+/// Batches of writes that a node starts without delay. The next one waits for one of them, and grows meanwhile.
+const WRITE_BATCHES_AT_ONCE: usize = 2;
+/// How long it waits at most: a slow or distant owner must not hold up other writes.
+const WRITE_BATCH_WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// `None` once the batch has started.
 type Open<T> = Mutex<Option<Vec<T>>>;

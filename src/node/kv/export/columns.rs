@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use crate::error::NodeError;
-use ringfort_base::limits::EXPORT_COLUMNS_MAX;
 use ringfort_proto::kv::key::Key;
+
+/// Columns of a CSV export: those of the largest sheet of a spreadsheet.
+const EXPORT_COLUMNS_MAX: usize = 16_384;
 
 /// What a column of keys is called.
 const KEY: &str = "key";

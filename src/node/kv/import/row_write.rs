@@ -13,7 +13,7 @@ use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::write::PendingWrite;
 use crate::kv::mint::{Minted, Rule};
 use crate::worker;
-use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ROW_WEIGHT, IMPORT_TASK_WEIGHT, OPERATION_BUDGET};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
@@ -21,6 +21,11 @@ use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
 use ringfort_store::partition::Pending;
+
+/// What a row counts beside its value.
+const IMPORT_ROW_WEIGHT: usize = 1024;
+/// The same for a row that sends messages of its own: 512 of those leave room for the calls of devices.
+const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);

@@ -12,12 +12,15 @@ use crate::kv::import::text::{Encoding, Text, refused};
 use crate::kv::import::values::Values;
 use crate::kv::import::{exported, table};
 use ringfort_base::codec::Blob;
-use ringfort_base::limits::{
-    EXPORTED_LINE_BYTES_MAX, IMPORT_COLUMNS_MAX, IMPORT_HEADER_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX,
-};
+use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
+
+/// Columns of an imported CSV file.
+const IMPORT_COLUMNS_MAX: usize = 1024;
+/// Bytes of their names together: the header is control state, which every node holds whole in memory.
+const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// How the rows of a file are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

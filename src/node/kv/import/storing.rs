@@ -10,12 +10,15 @@ use crate::kv::Keys;
 use crate::kv::import::row_write::{ExistingRow, RowWrite};
 use crate::kv::import::rows::Entry;
 use crate::kv::import::{ImportProgress, ImportReport, RowError};
-use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, IMPORT_ERRORS_MAX, OPERATION_BUDGET};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
+
+/// Errors an import lists; further ones are only counted.
+const IMPORT_ERRORS_MAX: usize = 100;
 
 /// Between two words of progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);

@@ -11,13 +11,16 @@ use crate::kv::Keys;
 use crate::kv::list::Range;
 use crate::worker;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_BYTES, ROWS_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way};
 use ringfort_proto::message::{Response, Why};
 use ringfort_store::partition::StoreError;
+
+/// Bytes of rows in one answer to another node: a quarter of a frame, so that they hold up little on a lane. A row that is larger goes alone.
+const ROWS_BYTES: usize = 512 * 1024;
 
 /// What is walked.
 #[derive(Debug, Clone)]

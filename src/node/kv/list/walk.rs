@@ -18,12 +18,16 @@ use crate::kv::list::here::{Gathered, Here, Part, has_moved};
 use crate::worker;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX, ROWS_STALE_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX};
 use ringfort_base::time;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+
+/// How often one step of a list begins again because the layout has moved on: each time it has come as far as the owner
+/// that refused.
+const ROWS_STALE_MAX: usize = 8;
 
 /// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
 pub(crate) struct Walk {

@@ -2,9 +2,9 @@
 
 use core::net::{IpAddr, Ipv4Addr};
 
+use crate::access::audit::AUDIT_ENTRIES_MAX;
 use crate::access::audit::{By, EntryDocument, Log, Outcome, Via};
 use ringfort_base::codec;
-use ringfort_base::limits::AUDIT_ENTRIES_MAX;
 
 fn by(name: &str, at_ms: u64) -> By {
     By { name: name.to_owned(), via: Via::Session, from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), at_ms }

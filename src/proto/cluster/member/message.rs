@@ -13,7 +13,10 @@ use crate::cluster::durability::DurablePositions;
 use crate::cluster::member::identity::Id;
 use crate::diagnostics::alarm::code::CodeSet;
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+
+/// Bytes of one message between memberships: a packet and what the sender says of itself.
+pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
 
 /// The form of messages.
 const VERSION: u8 = 5;
@@ -208,11 +211,12 @@ pub(super) fn decode(cluster: ClusterId, from: NodeId, bytes: &[u8]) -> Result<(
 
 #[cfg(test)]
 mod tests {
+    use super::MEMBER_MESSAGE_BYTES_MAX;
     use super::{Digests, DiskNews, Goodbye, HandoffNews, News, Record, Serving, decode, encode};
     use crate::cluster::durability::{DurablePositions, Reach};
     use crate::diagnostics::alarm::code::{CODES, CodeSet};
     use ringfort_base::id::{ClusterId, NodeId};
-    use ringfort_base::limits::{MEMBER_MESSAGE_BYTES_MAX, RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+    use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 
     #[test]
     fn the_longest_record_and_the_longest_packet_are_one_message() {

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cluster::member::HEALTH_SCORE_MAX;
 use crate::cluster::member::clock::SeededRng;
+use crate::cluster::member::message::MEMBER_MESSAGE_BYTES_MAX;
 use crate::cluster::member::message::{Digests, DiskNews, Goodbye, HandoffNews, Ignored, News, Serving};
 use crate::cluster::member::view::{Link, Reason, Status};
 use crate::cluster::member::{Effect, Membership, Setup};
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_base::limits::{HEALTH_SCORE_MAX, MEMBER_MESSAGE_BYTES_MAX};
 
 struct Node {
     cluster: ClusterId,

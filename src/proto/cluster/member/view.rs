@@ -1,12 +1,20 @@
 //! The view of a peer says whether it is alive, since when and why. It also says whether the peer is reachable and
 //! whether it serves.
 
+use std::time::Duration;
+
 use foca::State;
 
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, News, Record};
-use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, HEARD_STILL, RESTART_PATIENCE, UNHEARD_DOUBT};
+use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, UNHEARD_DOUBT};
 use ringfort_base::time::millis;
+
+/// Who has been heard since it was called down is still heard for so long: it knocks more and more seldom at those that it
+/// does not hear.
+const HEARD_STILL: Duration = Duration::from_secs(30);
+/// How long a node that said that it restarts is not called down: a start replays its journal first.
+const RESTART_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Whether it lives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,14 +2,43 @@
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{
-    ACCESS_REFUSED_ADDRESSES, ACCESS_REFUSED_MIN, ACCESS_REFUSED_OVER, ACCESS_REFUSED_STEP, ACCESS_REFUSED_STEPS_MIN,
-    ACCESS_REFUSED_WINDOW, CLOCK_SKEW_MAX, FAULTS_STEP, FAULTS_STEPS, HELD_BACK_EVERY, LATE_AT_ONCE, SLOW_SYNC,
-    SLOW_SYNCS_MIN, STARVED_WINDOW, SYNC_WINDOW_LOOKS, THREADS_MET_WITHIN,
-};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
+
+/// Within this time a node to which the system refused a thread tells of it: those that it has go on, and what needs one
+/// more is seldom tried.
+const THREADS_MET_WITHIN: Duration = Duration::from_secs(60);
+/// Over this time requests whose token is refused are counted.
+const ACCESS_REFUSED_WINDOW: Duration = Duration::from_secs(60);
+/// In steps of this.
+const ACCESS_REFUSED_STEP: Duration = Duration::from_secs(5);
+/// Fewer in that window are no alarm: four broken devices that try again each second make 240, a person who mistypes a few.
+const ACCESS_REFUSED_MIN: u64 = 300;
+/// Nor are those of fewer steps: a program that is stopped within ten seconds is mended already.
+const ACCESS_REFUSED_STEPS_MIN: usize = 3;
+/// When there was none for so long they are over: devices that have no way in try again within seconds.
+const ACCESS_REFUSED_OVER: Duration = Duration::from_secs(15);
+/// Addresses that are counted apart in each step: of more it is only told that there are. Below 40 KiB in all.
+const ACCESS_REFUSED_ADDRESSES: usize = 64;
+/// Over this time it is looked how late what was to run ran.
+const STARVED_WINDOW: Duration = Duration::from_secs(10);
+/// How often it is looked for how long a limit held this process back: some times in that window.
+const HELD_BACK_EVERY: Duration = Duration::from_millis(500);
+/// Of one gap so much counts: whoever is stopped for a minute has one, whoever is held back has many.
+const LATE_AT_ONCE: Duration = Duration::from_secs(1);
+/// One sync of a hundred may take so long: four times what a worn disk of a small machine takes.
+const SLOW_SYNC: Duration = Duration::from_millis(500);
+/// Syncs in the window below which nothing is said: one slow one of a few is no habit.
+const SLOW_SYNCS_MIN: u64 = 20;
+/// Looks at the syncs' times that the window spans: a minute of them.
+const SYNC_WINDOW_LOOKS: usize = 13;
+/// Steps in which it is counted how often a process waits for its memory.
+const FAULTS_STEP: Duration = Duration::from_secs(2);
+/// It has to do so in so many steps one after the other.
+const FAULTS_STEPS: usize = 4;
 
 /// Whose clocks are wrong, by so many milliseconds against the middle of all; `ahead_ms` says by how much each is ahead of
 /// the one who asks, itself with 0. Of two nobody knows which is wrong: the other one is named.

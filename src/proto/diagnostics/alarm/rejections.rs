@@ -2,12 +2,28 @@
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use ringfort_base::limits::{
-    REJECTED_ADDRESSES, REJECTED_CODES, REJECTED_MIN, REJECTED_OVER, REJECTED_PERCENT, REJECTED_STEP,
-    REJECTED_STEPS_MIN, REJECTED_THEIRS_PERCENT, REJECTED_WINDOW,
-};
 use ringfort_base::time::millis;
+
+/// Over this time it is counted what devices are refused.
+const REJECTED_WINDOW: Duration = Duration::from_secs(60);
+/// In steps of this.
+const REJECTED_STEP: Duration = Duration::from_secs(5);
+/// Fewer in that window are no alarm: a device that tries again each few seconds makes as many.
+const REJECTED_MIN: u64 = 20;
+/// Nor are those of fewer steps: the loss of a machine refuses some requests for a moment.
+const REJECTED_STEPS_MIN: usize = 3;
+/// Nor fewer of a hundred, where it is the cluster's fault.
+const REJECTED_PERCENT: u64 = 5;
+/// Nor fewer of a hundred, where it is the fault of who asks: some programs ask for what is not there.
+const REJECTED_THEIRS_PERCENT: u64 = 50;
+/// When there was none for so long they are over: devices try again within seconds.
+const REJECTED_OVER: Duration = Duration::from_secs(15);
+/// Kinds of refusals that are counted apart in each step.
+const REJECTED_CODES: usize = 8;
+/// Addresses of each kind that are counted apart in each step: of more it is only told how often. Below 300 KiB in all.
+const REJECTED_ADDRESSES: usize = 64;
 
 /// Whose fault a refusal is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,8 +181,8 @@ impl Count {
 
 #[cfg(test)]
 mod tests {
+    use super::REJECTED_CODES;
     use super::{Fault, Rejection, Rejections};
-    use ringfort_base::limits::REJECTED_CODES;
 
     fn no(code: &'static str, fault: Fault, last: u8) -> Rejection<'static> {
         Rejection { code, fault, text: "two of three owners", from: Some([10, 0, 0, last].into()), counted: true }

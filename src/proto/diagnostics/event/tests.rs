@@ -9,8 +9,9 @@ use crate::control::members::MemberState;
 use crate::diagnostics::alarm::code::Code;
 use crate::diagnostics::alarm::{Key, Subject};
 use crate::diagnostics::event::AlarmSnapshot;
+use crate::diagnostics::event::EVENTS_KEPT;
+use crate::diagnostics::event::REPAIRS_TOGETHER_MS;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{EVENTS_KEPT, REPAIRS_TOGETHER_MS};
 
 fn member(status: Status) -> MemberSnapshot {
     let (name, reason) = ("n2".to_owned(), "gave no answer");

@@ -6,7 +6,12 @@ use regex_automata::{MatchKind, Span, meta};
 use serde::{Deserialize, Serialize};
 
 use crate::diagnostics::logline::{Key, Level, Record, head, path_mark};
-use ringfort_base::limits::{LOG_REGEX_BYTES_MAX, LOG_REGEX_DEPTH_MAX, LOG_SEARCH_BYTES_MAX};
+use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
+
+/// Bytes that a compiled regular expression may take, and a search by it: far above any that is typed, far below harm.
+const LOG_REGEX_BYTES_MAX: usize = 1024 * 1024;
+/// Depth of parentheses in an expression.
+const LOG_REGEX_DEPTH_MAX: u32 = 32;
 
 /// What is looked for, as it travels. Everything that is not given fits.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

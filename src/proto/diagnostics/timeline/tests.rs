@@ -6,8 +6,10 @@ use crate::diagnostics::crash::UNNOTED;
 use crate::diagnostics::event::Kind;
 use crate::diagnostics::logline::Record;
 use crate::diagnostics::logline::stamp::Stamp;
+use crate::diagnostics::timeline::TIMELINE_OVER_MS;
+use crate::diagnostics::timeline::TIMELINE_TOGETHER_MS;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_OVER_MS, TIMELINE_TOGETHER_MS};
+use ringfort_base::limits::TIMELINE_CAUSE_MS;
 
 /// Told by a node, at a millisecond, of a node.
 fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {

@@ -1,7 +1,8 @@
 //! `Content-Encoding` of a value: how its bytes are coded. It is kept behind the content type, after a line feed, which no type
 //! has. So a value without one is stored as ever, and a node that knows nothing of codings keeps and passes it on.
 
-use ringfort_base::limits::CONTENT_ENCODING_BYTES_MAX;
+/// Bytes of a value's `Content-Encoding`: several names fit, and no document.
+const CONTENT_ENCODING_BYTES_MAX: usize = 64;
 
 /// Why a content coding is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -11,9 +11,10 @@ use tokio::sync::oneshot;
 
 use crate::journal::tests::memory_disk::{Faults, MemoryDisk, Platter};
 use crate::journal::tests::{Records, XorShift, commit, open};
+use crate::journal::writer::JOURNAL_MARK_IDLE;
 use crate::journal::writer::{Follower, Journal, NotCommitted, NotSubmitted, Sequence};
 use crate::journal::{JournalError, Position, Sizes, format};
-use ringfort_base::limits::{JOURNAL_MARK_IDLE, RECORD_BYTES_MAX};
+use ringfort_base::limits::RECORD_BYTES_MAX;
 use ringfort_base::time;
 
 const SIZES: Sizes = Sizes { first_segment: 2048, segment: 4096 };
