@@ -56,6 +56,7 @@ mod load;
 mod logs;
 mod machines;
 mod million;
+mod monitoring;
 mod openapi;
 mod reach;
 mod refused;
