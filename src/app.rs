@@ -1,4 +1,4 @@
-//! The top floor turns a command line into a process. For a node it opens the data, binds the ports, starts the
+//! The top layer turns a command line into a process. For a node it opens the data, binds the ports, starts the
 //! background tasks and serves. It stops them in reverse order.
 
 use std::ffi::OsString;

@@ -111,7 +111,7 @@ fn refusals(need: Need) -> Vec<(u16, &'static str, Content)> {
         refusals.push((401, "A token is needed, or this one is not valid", Content::Problem));
         refusals.push((403, "The token's scopes are not enough, or it is limited to other data", Content::Problem));
         let unavailable = if matches!(need, Need::Operate | Need::Admin) {
-            "Too much is under way, the node is stopping, or it has no contact with the control plane and cannot tell \
+            "Too much is under way, the node is stopping, or it has no contact with the control group and cannot tell \
              whether the caller still may (`no_contact`); nothing was changed"
         } else {
             "Too much is under way, or the node is stopping; nothing was changed"

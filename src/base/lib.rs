@@ -1,4 +1,4 @@
-//! The lowest floor provides ids, limits, clocks, codecs, randomness and redaction. It depends on no other part of the
+//! The lowest layer provides ids, limits, clocks, codecs, randomness and redaction. It depends on no other part of the
 //! product.
 
 pub mod allocator;

@@ -1,5 +1,5 @@
 //! Counts the running tasks, their busy time and their failures, by name. The process has one table, as it has one
-//! runtime. The table lives in `base` because `net` and `control` have tasks too. Each floor spawns in one place,
+//! runtime. The table lives in `base` because `net` and `control` have tasks too. Each layer spawns in one place,
 //! through this module.
 
 use std::any::Any;

@@ -16,7 +16,7 @@ pub enum ProposeError {
     #[error("the disk is full; nothing was changed")]
     NoSpace,
     /// There is no leader with a majority, too much is under way, or the node is stopping; nothing changed.
-    #[error("the control plane takes no changes now: {reason}; nothing was changed; try again")]
+    #[error("the control group takes no changes now: {reason}; nothing was changed; try again")]
     Unavailable { reason: String },
     /// It was given to the group, and no answer came.
     #[error("the change was not confirmed in time; whether it took effect is unknown")]

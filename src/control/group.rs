@@ -131,7 +131,7 @@ fn end(name: &'static str, why: &str) {
     exit::die(Exit::Internal)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the one place of this floor that spawns")]
+#[expect(clippy::disallowed_methods, reason = "the one place of this layer that spawns")]
 fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T> {
     tokio::spawn(task)
 }

@@ -8,7 +8,7 @@ use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_proto::control::{Applied, Refused};
 
-/// Bytes of one message of the control plane: a piece, or one largest command, with all that is around it.
+/// Bytes of one message of the control group: a piece, or one largest command, with all that is around it.
 pub(crate) const CONTROL_WORD_BYTES_MAX: usize = 1024 * 1024;
 
 /// The format: a new variant is no new format.

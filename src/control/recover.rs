@@ -152,7 +152,7 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
     let mut found = look(dir)?;
     let mut state = found.state();
     if let Err(refused) = state.recover(recovery) {
-        return Err(JournalError::Io { doing: "recovering the control plane", source: std::io::Error::other(refused) });
+        return Err(JournalError::Io { doing: "recovering the control group", source: std::io::Error::other(refused) });
     }
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
     let before = found.superblock;

@@ -132,7 +132,7 @@ impl Writer {
         let before = match std::mem::replace(&mut *pen, WriterState::Free) {
             WriterState::Closed => {
                 *pen = WriterState::Closed;
-                return Err(io::Error::other("the control plane is closed"));
+                return Err(io::Error::other("the control group is closed"));
             }
             WriterState::Writing(thread) => Some(thread),
             WriterState::Free => None,

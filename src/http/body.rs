@@ -1,5 +1,5 @@
 //! Request bodies within limits: refused by their announced length before a byte is read, cut off where they lie, and
-//! never more of them in memory than the door has room for.
+//! never more of them in memory than the node has room for.
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! In front of every handler: whether it is meant for us, who is calling, whether that is enough, a place inside the
-//! door, and the count afterwards.
+//! In front of every handler: whether it is meant for us, who is calling, whether that is enough, a request slot,
+//! and the count afterwards.
 //! Deny by default: a route that is not in the table is not served. Who is calling is decided once, on the row that the
 //! path matched, in this order: the control socket, a bearer token, a session's cookie.
 
@@ -29,7 +29,7 @@ use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 /// Nodes in the header that sends a device elsewhere: enough that one of them is there, and within any client's head.
 const NODES_TOLD_MAX: usize = 4;
 
-/// Milliseconds since the node had contact with the control plane, at least; there where that is longer than it should be.
+/// Milliseconds since the node had contact with the control group, at least; there where that is longer than it should be.
 const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
@@ -79,7 +79,7 @@ impl Peer {
 #[derive(Clone)]
 pub struct Gate {
     pub node: Node,
-    /// The rows of all faces.
+    /// The rows of all route sets.
     pub table: Table,
 }
 
@@ -191,7 +191,7 @@ fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
     }
 }
 
-/// Whether a request needs a place inside the door.
+/// Whether a request needs one of the node's request slots.
 enum Entrance {
     Free,
     Counted,

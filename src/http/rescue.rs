@@ -20,7 +20,7 @@ use ringfort_proto::access::scope::Need;
 /// What devices are told to wait before they ask a node in rescue again: long enough to go to another one instead.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
 
-/// How a face answers what is refused in front of its handlers.
+/// How a route set answers what is refused in front of its handlers.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
 
 /// What a rescue console serves to one audience.
@@ -42,14 +42,14 @@ struct Gate {
     elsewhere: Refuse,
 }
 
-/// One router of all faces, behind the gate. The last one answers browsers for what is not there.
-pub fn assemble(rescue: Rescue, faces: Vec<RouteSet>) -> Router {
-    let rows = faces.iter().flat_map(|face| face.rows.iter().map(|route| (route, face.refuse)));
-    let elsewhere = faces.last().map_or(as_document as Refuse, |face| face.refuse);
+/// One router of all route sets, behind the gate. The last one answers browsers for what is not there.
+pub fn assemble(rescue: Rescue, sets: Vec<RouteSet>) -> Router {
+    let rows = sets.iter().flat_map(|set| set.rows.iter().map(|route| (route, set.refuse)));
+    let elsewhere = sets.last().map_or(as_document as Refuse, |set| set.refuse);
     let gate = Gate { rescue: rescue.clone(), rows: rows.collect(), elsewhere };
-    let router = faces
+    let router = sets
         .into_iter()
-        .fold(Router::new(), |router, face| router.merge((face.layers)(&rescue, route::router_of(face.rows))));
+        .fold(Router::new(), |router, set| router.merge((set.layers)(&rescue, route::router_of(set.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), enter)).with_state(rescue);
     router.merge(Router::new().fallback(not_served).with_state(gate))
 }

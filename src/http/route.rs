@@ -81,7 +81,7 @@ pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<
     rows.iter().fold(Router::new(), |router, row| router.route(row.path, (row.handler)()))
 }
 
-/// What a face may want to know of a request that is refused in front of its handlers.
+/// What a route set may want to know of a request that is refused in front of its handlers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
@@ -112,7 +112,7 @@ impl RefusedRequest {
     }
 }
 
-/// How a face answers what is refused in front of its handlers.
+/// How a route set answers what is refused in front of its handlers.
 pub type Refuse = fn(&Node, Problem, &RefusedRequest) -> Response;
 
 /// For devices and programs: the problem document, whatever was asked for.
@@ -131,14 +131,14 @@ pub struct RouteSet {
     pub under: &'static str,
 }
 
-/// A row with its face's refusals.
+/// A row with its route set's refusals.
 #[derive(Clone, Copy)]
 pub struct Row {
     pub route: &'static Route,
     pub refuse: Refuse,
 }
 
-/// The rows of all faces.
+/// The rows of all route sets.
 #[derive(Clone)]
 pub struct Table {
     rows: Arc<[Row]>,
@@ -146,13 +146,13 @@ pub struct Table {
 }
 
 impl Table {
-    fn of(faces: &[RouteSet]) -> Self {
-        let rows = |face: &RouteSet| {
-            let refuse = face.refuse;
-            face.rows.iter().map(move |route| Row { route, refuse })
+    fn of(sets: &[RouteSet]) -> Self {
+        let rows = |set: &RouteSet| {
+            let refuse = set.refuse;
+            set.rows.iter().map(move |route| Row { route, refuse })
         };
-        let under = faces.iter().map(|face| (face.under, face.refuse));
-        Self { rows: faces.iter().flat_map(rows).collect(), under: under.collect() }
+        let under = sets.iter().map(|set| (set.under, set.refuse));
+        Self { rows: sets.iter().flat_map(rows).collect(), under: under.collect() }
     }
 
     /// The row for a request whose path matched.
@@ -180,13 +180,13 @@ impl Table {
         rows.flat_map(|route| if route.method == "GET" { vec!["GET", "HEAD"] } else { vec![route.method] }).collect()
     }
 
-    /// The refusals of the face whose path matched.
+    /// The refusals of the route set whose path matched.
     #[must_use]
     pub fn refuse_of(&self, path: &str) -> Refuse {
         self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_document, |row| row.refuse)
     }
 
-    /// The refusals of the face that answers for a path where nothing is.
+    /// The refusals of the route set that answers for a path where nothing is.
     #[must_use]
     pub fn refuse_under(&self, path: &str) -> Refuse {
         let fitting = self.under.iter().filter(|(under, _)| path.starts_with(under));
@@ -196,19 +196,19 @@ impl Table {
 
 /// All that is served.
 #[derive(Clone)]
-pub struct Faces {
+pub struct Served {
     router: Router,
     /// None where there are no values to serve.
     gate: Option<Gate>,
 }
 
-impl From<Router> for Faces {
+impl From<Router> for Served {
     fn from(router: Router) -> Self {
         Self { router, gate: None }
     }
 }
 
-impl Faces {
+impl Served {
     /// The node that serves values; the rescue console has none.
     pub(super) fn node(&self) -> Option<&Node> {
         self.gate.as_ref().map(|gate| &gate.node)
@@ -227,12 +227,12 @@ impl Faces {
     }
 }
 
-/// All faces behind the gate.
-pub fn assemble(node: Node, faces: Vec<RouteSet>) -> Faces {
-    let gate = Gate { node: node.clone(), table: Table::of(&faces) };
+/// All route sets behind the gate.
+pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
+    let gate = Gate { node: node.clone(), table: Table::of(&sets) };
     let router =
-        faces.into_iter().fold(Router::new(), |router, face| router.merge((face.layers)(&node, router_of(face.rows))));
+        sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
     let router = router.merge(Router::new().fallback(gate::not_here).with_state(gate.clone()));
-    Faces { router, gate: Some(gate) }
+    Served { router, gate: Some(gate) }
 }

@@ -32,7 +32,7 @@ use crate::connections::{ConnectionSlot, ConnectionTable};
 use crate::gate::Peer;
 use crate::lingering_close::Lingering;
 use crate::problem::Problem;
-use crate::route::Faces;
+use crate::route::Served;
 use crate::tls::Tls;
 use crate::{answer, cors, handover, quick, tls};
 use ringfort_base::limits::{
@@ -178,9 +178,9 @@ impl Listeners {
 
     /// Serves until `stop` is true, then lets requests in flight finish, for a while.
     /// Whom it turns away before there is a request, `node` is told.
-    pub async fn serve(self, faces: impl Into<Faces>, node: Option<Node>, stop: watch::Receiver<bool>) {
+    pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
         let server = Server {
-            faces: Arc::new(faces.into()),
+            served: Arc::new(served.into()),
             node,
             connections: ConnectionTable::new(connections_max()),
             stop: stop.clone(),
@@ -231,7 +231,7 @@ fn connections_max() -> usize {
 
 #[derive(Clone)]
 struct Server {
-    faces: Arc<Faces>,
+    served: Arc<Served>,
     /// None where no store is open.
     node: Option<Node>,
     connections: ConnectionTable,
@@ -325,9 +325,9 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { faces, connections, mut stop, .. } = self;
+        let Self { served, connections, mut stop, .. } = self;
         let connection = Arc::clone(&slot.connection);
-        let conversation = Conversation { faces, connections, connection, peer, standstills: pulse::standstills() };
+        let conversation = Conversation { served, connections, connection, peer, standstills: pulse::standstills() };
         let mut stream = stream;
         let before = match quick::serve(&mut stream, &conversation, stop.clone()).await {
             quick::Ended::Library(before) => before,
@@ -363,7 +363,7 @@ impl Server {
 
 /// What all requests of a connection have in common.
 pub(super) struct Conversation {
-    faces: Arc<Faces>,
+    served: Arc<Served>,
     connections: ConnectionTable,
     pub(super) connection: Arc<OpenConnection>,
     peer: Peer,
@@ -381,14 +381,14 @@ impl Conversation {
         let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
         let (exchange, version, peer) = (self.connection.begin(), request.version(), self.peer);
         request.extensions_mut().insert(peer);
-        let (faces, connections) = (Arc::clone(&self.faces), self.connections.clone());
+        let (served, connections) = (Arc::clone(&self.served), self.connections.clone());
         async move {
             if outdated {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
             }
-            let origin = faces.node().and_then(|node| cors::allowed_origin(node, &request));
+            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
             // Boxed, as its state is large and would be moved from hand to hand.
-            let answering: BoxFuture<'_, _> = Box::pin(faces.answer(request));
+            let answering: BoxFuture<'_, _> = Box::pin(served.answer(request));
             let response = answered(worker::named("request", answering)).await;
             // This may replace the response with a 503, which needs the headers below too.
             let mut response = answer::hand_over(&connections, exchange, version, response).await;
@@ -501,8 +501,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn both_paths_drop_a_request_when_its_client_gives_up_and_wait_after_a_half_close() {
         let (_stop, stop) = watch::channel(false);
-        let faces = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
-        let server = Server { faces, node: None, connections: ConnectionTable::new(4), stop };
+        let served = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
+        let server = Server { served, node: None, connections: ConnectionTable::new(4), stop };
         let second = Duration::from_secs(1);
         for path in ["/v1/kv/b/k", "/through/hyper"] {
             for (closes_after, ends_after) in [(second, second), (Duration::ZERO, LINGER_TIMEOUT)] {

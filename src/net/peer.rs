@@ -56,7 +56,7 @@ mod tests;
 
 /// Time for all that lies before a peer is let in; for a guest, its answer included.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Guests answered at once: each costs a command of the control plane.
+/// Guests answered at once: each costs a command of the control group.
 const GUESTS_MAX: usize = 8;
 /// How long the later of two machines with one node's number must be silent before the earlier is spoken with again: longer
 /// than any restart takes, so that the two do not take turns.

@@ -1,4 +1,4 @@
-//! Tasks of this floor, under names: the only place in it that spawns. They are told to stop together and waited for together.
+//! Tasks of this layer, under names: the only place in it that spawns. They are told to stop together and waited for together.
 
 use std::sync::Arc;
 
@@ -81,7 +81,7 @@ fn end(name: &'static str, why: &str) {
     exit::die(Exit::Internal)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the one place of this floor that spawns")]
+#[expect(clippy::disallowed_methods, reason = "the one place of this layer that spawns")]
 fn run(task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(task)
 }

@@ -14,7 +14,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
-/// Why the door refuses.
+/// Why the node refuses.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
@@ -83,9 +83,9 @@ pub enum NodeError {
         those(acked_by)
     )]
     OutcomeUnknown { acked_by: Vec<NodeId> },
-    /// The control plane takes no changes.
+    /// The control group takes no changes.
     #[error(
-        "the control plane, which keeps the settings, cannot change them now: {reason}; nothing was changed, and values are \
+        "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and values are \
          read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
     NoControl { reason: String },
@@ -100,7 +100,7 @@ pub enum NodeError {
         /// How long ago it had; none: not since its start.
         age: Option<Duration>,
     },
-    /// The control plane could lose its majority by it.
+    /// The control group could lose its majority by it.
     #[error("{0}")]
     FewVoters(String),
     /// Whoever is up leaves, and is not struck off.

@@ -115,7 +115,7 @@ pub enum NodeOpenError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("control plane: {0}")]
+    #[error("control group: {0}")]
     Control(JournalError),
     #[error(transparent)]
     Store(#[from] OpenError),

@@ -1,4 +1,4 @@
-//! Spawns named, counted and measured tasks. No other code on this floor or above spawns async tasks. A panic is logged with
+//! Spawns named, counted and measured tasks. No other code on this layer or above spawns async tasks. A panic is logged with
 //! the task's name and harms no other task.
 //!
 //! [`keep`] restarts a long-lived task after a panic. If restarts do not help, or the task cannot restart ([`vital`]),
@@ -47,7 +47,7 @@ pub fn spawn<T: Send + 'static>(name: &'static str, task: impl Future<Output = T
 
 fn start<T: Send + 'static>(name: &'static str, task: Metered<T>) -> JoinHandle<T> {
     tracing::trace!(task = name, "task started");
-    #[expect(clippy::disallowed_methods, reason = "the one place of this floor and above that spawns")]
+    #[expect(clippy::disallowed_methods, reason = "the one place of this layer and above that spawns")]
     tokio::spawn(NAME.scope(name, task))
 }
 

@@ -1,5 +1,5 @@
 //! The control state is the replicated state machine of the cluster. It holds everything that must be equal on all
-//! nodes: the cluster's identity, members, layout, buckets, tokens, users, sessions, tasks and the audit log. The floor
+//! nodes: the cluster's identity, members, layout, buckets, tokens, users, sessions, tasks and the audit log. The layer
 //! `control` orders its commands.
 //!
 //! The state validates a command when applying it, so every node reaches the same result.
@@ -122,7 +122,7 @@ pub struct State {
     pub members: Shared<BTreeMap<NodeId, Member>>,
     /// The id that the next node gets: never used twice.
     pub next_node: u64,
-    /// Rises when the control plane is begun anew from a survivor; nodes of an older one are refused.
+    /// Rises when the control group is begun anew from a survivor; nodes of an older one are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
     /// A plan that waits for an operator.

@@ -443,7 +443,7 @@ travels!(ResponseFrame, ANSWER, |frame| if let Response::Object(Some(object)) = 
 });
 travels!(Notice, WORD, |_| 0);
 
-/// What is answered on the control lane, with what the node says of itself: that floor knows of the group only.
+/// What is answered on the control lane, with what the node says of itself: that layer knows of the group only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vouched {
     /// See [`ResponseFrame::standing`].

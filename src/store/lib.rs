@@ -1,4 +1,4 @@
-//! The storage floor owns the data files. The journal is the source of truth, and the index follows it.
+//! The storage layer owns the data files. The journal is the source of truth, and the index follows it.
 
 pub mod clock;
 pub mod crashes;

@@ -29,7 +29,7 @@ impl Group {
                 drop(body);
                 self.0.answer(from, question).await
             }
-            None => unable("this is no question of the control plane that this release knows"),
+            None => unable("this is no question of the control group that this release knows"),
         };
         ResponseFrame { generation: self.0.link.generation(), answer }.seal()
     }

@@ -61,7 +61,7 @@ impl Due {
         let leader = group.leader();
         if leader != self.leader {
             self.leader = leader;
-            tracing::info!(leader, term = group.metrics().current_term, "the control plane has another leader");
+            tracing::info!(leader, term = group.metrics().current_term, "the control group has another leader");
         }
         let members = group.members();
         group.update_vote_guard();
@@ -110,7 +110,7 @@ fn elect(group: &Arc<Inner>, members: &Members) {
 fn stand(group: &Arc<Inner>) {
     let group = Arc::clone(group);
     spawn("election", async move {
-        tracing::info!("no leader of the control plane is heard; this node stands for election");
+        tracing::info!("no leader of the control group is heard; this node stands for election");
         group.raft.trigger().elect().await
     });
 }

@@ -17,7 +17,7 @@ use crate::peer::{CallError, LaneState, NotSent};
 use crate::wire::{Kind, Lane, Ready};
 use ringfort_base::time;
 
-/// Questions to one peer on one lane that wait for their answers: twice what the door lets in.
+/// Questions to one peer on one lane that wait for their answers: twice what the node lets in.
 pub(crate) const PEER_CALLS_MAX: usize = 2048;
 
 /// What becomes of a question.

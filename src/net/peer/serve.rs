@@ -24,7 +24,7 @@ use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
 
 /// Questions of one peer on one lane that are being answered: as many as it may ask, and as many again that it gave up on.
 pub(crate) const PEER_QUESTIONS_MAX: usize = 4096;
-/// Bytes of those: more than the door of the asking node lets in.
+/// Bytes of those: more than the asking node lets in.
 const PEER_QUESTION_BYTES_MAX: usize = 96 * 1024 * 1024;
 
 /// What one peer says on one lane, over all of its connections.

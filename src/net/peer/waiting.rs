@@ -4,7 +4,7 @@
 use crate::wire;
 use crate::wire::{Lane, Ready};
 
-/// Frames that wait for a peer on one lane: all that the door lets in, several times.
+/// Frames that wait for a peer on one lane: all that the node lets in, several times.
 const PEER_QUEUE_FRAMES_MAX: usize = 8192;
 /// Bytes that wait for a peer on one lane: a second of a slow disk, or eight of the largest frames. What is longer is taken
 /// where nothing else waits.

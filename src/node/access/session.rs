@@ -80,7 +80,7 @@ pub enum SignInError {
         /// Seconds until the next attempt is taken.
         retry_after_s: u32,
     },
-    /// The door refuses.
+    /// The node refuses.
     #[error(transparent)]
     Node(#[from] NodeError),
 }

@@ -13,7 +13,7 @@ use ringfort_base::{pulse, time};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
-/// What only operators and admins may do is refused by a node that was without contact with the control plane for longer:
+/// What only operators and admins may do is refused by a node that was without contact with the control group for longer:
 /// a token that was removed opens nothing there for longer than this.
 const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
 /// How long such a request waits for contact before it is refused: about as long as an election takes, so that one does

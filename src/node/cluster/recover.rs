@@ -61,7 +61,7 @@ pub struct Survey {
     pub lost: Vec<NodeId>,
     /// What is given up, a sentence each.
     pub given_up: Vec<String>,
-    /// Where the old control plane is kept; none where nothing was done.
+    /// Where the old control group is kept; none where nothing was done.
     pub kept_as: Option<String>,
 }
 

@@ -61,7 +61,7 @@ pub struct RescueOptions {
     pub vendor_key: Option<[u8; 32]>,
 }
 
-/// The door of a rescue console. Cheap to clone.
+/// The state of a rescue console. Cheap to clone.
 #[derive(Clone)]
 pub struct Rescue(Arc<Inner>);
 

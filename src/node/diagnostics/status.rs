@@ -61,7 +61,7 @@ pub struct ControlView {
     pub term: u64,
     /// So many entries of the history are in its copy.
     pub applied: u64,
-    /// Rises when the control plane is recovered from a survivor.
+    /// Rises when the control group is recovered from a survivor.
     pub generation: u64,
     /// Milliseconds since it had contact with a leader that a majority stands by; none: not since its start.
     pub contact_ms: Option<u64>,

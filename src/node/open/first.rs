@@ -1,4 +1,4 @@
-//! The first state of the control plane: this node's own command in a new cluster, else what the cluster sends.
+//! The first state of the control group: this node's own command in a new cluster, else what the cluster sends.
 
 use std::time::Duration;
 

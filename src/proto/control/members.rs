@@ -158,7 +158,7 @@ pub enum Change {
     },
     /// Lets a node in. Asked again with the same key it is given the same id: the first answer may be lost.
     Admit(Box<Admission>),
-    /// A node's word of itself. The floors above see to it that only it or an admin gives it.
+    /// A node's word of itself. The layers above see to it that only it or an admin gives it.
     Announce {
         node: NodeId,
         announcement: Announcement,
@@ -185,7 +185,7 @@ pub enum Change {
         accept_loss: BTreeSet<NodeId>,
     },
     SetLayoutCommit(LayoutCommit),
-    /// What a node says of its part of the layout. The floors above see to it that only it gives it.
+    /// What a node says of its part of the layout. The layers above see to it that only it gives it.
     Report {
         node: NodeId,
         /// The version that it has journaled and synced.
@@ -197,7 +197,7 @@ pub enum Change {
     Lost {
         node: NodeId,
     },
-    /// The control plane was begun anew from what a survivor knew.
+    /// The control group was begun anew from what a survivor knew.
     Recovered {
         /// The cluster's generation from now on.
         generation: u64,

@@ -276,7 +276,7 @@ fn is_over(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool {
     }
 }
 
-/// Whether a node is the one that the control plane was led by before, in the words of that entry.
+/// Whether a node is the one that the control group was led by before, in the words of that entry.
 fn is_led_no_more_by(effect: &Entry, node: NodeId) -> bool {
     let before = effect.text.split_once("instead of node ").map(|(_, rest)| rest);
     before.is_some_and(|rest| rest.split(|c: char| !c.is_ascii_digit()).next() == Some(node.to_string().as_str()))

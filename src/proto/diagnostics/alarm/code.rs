@@ -21,7 +21,7 @@ pub enum Code {
     IndexFailed,
     /// A partition has too few owners.
     NoQuorum,
-    /// The control plane has no majority.
+    /// The control group has no majority.
     NoControl,
     /// A restore was interrupted, and its buckets are closed.
     RestoreUnfinished,
@@ -46,7 +46,7 @@ pub enum Code {
     CorruptRecord,
     /// One more loss, and requests are refused.
     QuorumAtRisk,
-    /// A voter of the control plane is not there.
+    /// A voter of the control group is not there.
     VoterLost,
     /// There will be no room soon.
     DiskForecast,
