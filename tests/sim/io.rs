@@ -116,6 +116,10 @@ pub struct Io {
     pub repaired: u64,
     /// Tombstones that went.
     pub purged: u64,
+    /// Writes that met a higher stamp after their coordinator had given the key up.
+    pub outlived_ownership: u64,
+    /// Reads that found a tombstone while it was purged, after all faults had ended.
+    pub read_while_purged: u64,
     /// Whether devices delete much, leave keys alone for a while, and operations are not remembered for long: tombstones go.
     pub tombstones: bool,
     /// When the last comparison began.
@@ -163,6 +167,8 @@ impl Io {
             purged_at: BTreeMap::new(),
             fanout: Fanout::All,
             purged: 0,
+            outlived_ownership: 0,
+            read_while_purged: 0,
             tombstones: false,
             looks_for: None,
             old_view_until: vec![0; hosts],

@@ -1,7 +1,7 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
-use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, Mutant, Plan, Promise, run, tasks, yardstick};
+use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, Mutant, Plan, Promise, Report, run, tasks, yardstick};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -21,18 +21,29 @@ fn no_seed_breaks_a_promise() {
     assert_eq!(campaign.accepted, seeds, "too many runs in which a fault never hit");
 }
 
+/// Runs a seed that was chosen for a rare situation. Any change to the simulator or the cores may take the situation out
+/// of it; then the failure names a seed that has it.
+fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
+    let run = |seed| run(&Plan { seed, faults: None, traced: false, mutant: None, looks_for: None });
+    let report = run(seed);
+    assert!(report.violation.is_none(), "seed {seed}: {}", report.in_words());
+    assert!(
+        situations(&report) > 0,
+        "seed {seed} no longer has its situation; the next that has it: {:?}",
+        (seed..seed + 5_000).find(|seed| situations(&run(*seed)) > 0)
+    );
+}
+
 #[test]
 fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
     // In this run a deletion meets a higher stamp after its coordinator has given the key up.
-    let report = run(&Plan { seed: 4734, faults: None, traced: false, mutant: None, looks_for: None });
-    assert!(report.violation.is_none(), "{}", report.in_words());
+    keeps_the_promises_in(4734, |report| report.outlived_ownership);
 }
 
 #[test]
 fn a_tombstone_that_a_read_brings_back_is_purged_again() {
     for seed in [3289, 7914] {
-        let report = run(&Plan { seed, faults: None, traced: false, mutant: None, looks_for: None });
-        assert_eq!(report.violation, None, "seed {seed}");
+        keeps_the_promises_in(seed, |report| report.read_while_purged);
     }
 }
 

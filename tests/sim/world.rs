@@ -77,6 +77,10 @@ pub struct Report {
     pub acked: u64,
     /// Tombstones that went.
     pub purged: u64,
+    /// Writes that met a higher stamp after their coordinator had given the key up.
+    pub outlived_ownership: u64,
+    /// Reads that found a tombstone while it was purged, after all faults had ended.
+    pub read_while_purged: u64,
     /// Objects that were moved because two owners did not hold the same.
     pub repaired: u64,
     /// The last lines, where the run was traced.
@@ -130,6 +134,8 @@ pub fn run(plan: &Plan) -> Report {
         checked: world.io.reference.checked,
         acked: world.acked,
         purged: world.io.purged,
+        outlived_ownership: world.io.outlived_ownership,
+        read_while_purged: world.io.read_while_purged,
         repaired: world.io.repaired,
         trace: world.io.take_trace(),
     }

@@ -558,6 +558,7 @@ impl Node {
         let (view, number) = (self.view(io), usize::from(place));
         let owns = Self::assignment(&view, io.partition_of[number])
             .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
+        io.outlived_ownership += u64::from(!owns);
         if !owns || is_repeat && !apply::may_remint_repeat(&old, &update, dot) {
             if let Some(Work::Write { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                 core.handle(self.id, write::Input::Refused, io.now_ms());

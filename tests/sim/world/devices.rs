@@ -159,6 +159,7 @@ impl World {
                 if found.as_ref().is_some_and(|object| object.live(0).next().is_none())
                     && self.io.purged_at.get(&doing.place).is_some_and(|at| now < at + REMOVAL_TIME)
                 {
+                    self.io.read_while_purged += u64::from(now > self.disturbed_at);
                     self.disturbed_at = self.disturbed_at.max(now);
                 }
                 self.clients[client].seen[doing.place] = found.map(|object| object.context.clone());
