@@ -56,19 +56,26 @@ async fn output_goes_through_links_pipes_and_descriptors() {
 }
 
 #[tokio::test]
-async fn a_file_in_a_closed_directory_is_written_in_place_and_a_planted_link_is_refused() {
+async fn a_file_in_a_closed_directory_is_written_in_place() {
     succeeds(
         r#"
         mkdir closed; seq 1000 > closed/out.csv; chmod 555 closed; trap 'chmod 755 closed' EXIT
         limited=(); if test "$EUID" = 0; then limited=(setpriv --bounding-set -dac_override --inh-caps -dac_override); fi
         fails nothing "${limited[@]}" "$0" export nothing closed/out.csv; cmp closed/out.csv <(seq 1000)
         "${limited[@]}" "$0" export parts closed/out.csv; cmp closed/out.csv want.csv
-        if test "$EUID" = 0; then
-            ln -s in.csv planted; chown -h 65534 planted
-            fails "another user's link" r backup planted; grep south in.csv
-            mkdir guarded; ln -s guarded way; chown -h 12345 way
-            fails "another user's link" r backup way/file; test ! -e guarded/file
-        fi
+        "#,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_link_that_another_user_planted_is_refused() {
+    succeeds(
+        r#"
+        ln -s in.csv planted; chown -h 65534 planted
+        fails "another user's link" r backup planted; grep south in.csv
+        mkdir guarded; ln -s guarded way; chown -h 12345 way
+        fails "another user's link" r backup way/file; test ! -e guarded/file
         "#,
     )
     .await;
