@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{Node, call, client};
+use crate::support::{Node, assert_speed, call, client};
 use crate::wire::{Wire, until};
 
 mod bodies;
@@ -177,7 +177,9 @@ impl WellBehaved {
                         wire = Wire::open(&url, &bench.token).await;
                     }
                 }
-                () = &mut attack => break,
+                // However slow the machine is, one round is waited for.
+                () = &mut attack, if !seen.micros.is_empty() => break,
+                () = tokio::time::sleep(crate::support::PATIENCE) => panic!("round {round} has no answer"),
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -193,8 +195,7 @@ impl WellBehaved {
         eprintln!("{what}: {} rounds, p50 {median:.1} ms, p99 {p99:.1} ms, max {most:.1} ms", self.micros.len());
         assert!(!self.micros.is_empty(), "{what}: nobody was served");
         assert_eq!(self.refused, 0, "{what}: of {}", self.micros.len());
-        // Far above what is measured: other tests run beside this one.
-        assert!(p99 < 3000.0, "{what}: p99 {p99} ms");
+        assert_speed(p99 < 3000.0, format!("{what}: p99 {p99} ms"));
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::support;
-use crate::support::{call, eventually, spawn_logged};
+use crate::support::{assert_speed, call, eventually, spawn_logged};
 use crate::wire;
 
 /// The node that fails.
@@ -155,7 +155,7 @@ async fn who_has_the_identity_of_another_ends_before_anybody_hears_of_it() {
     stop.store(true, Ordering::Relaxed);
     let slowest = writing.await.unwrap();
     eprintln!("the slowest write took {slowest:?}");
-    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+    assert_speed(slowest < Duration::from_secs(1), format!("{slowest:?}"));
 
     // With its own one again it goes on, and nothing of what it was in between is anybody's crash.
     std::fs::remove_dir_all(&mine).unwrap();

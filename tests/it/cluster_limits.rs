@@ -130,15 +130,14 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_owners_cost_little_more_than_two() {
+async fn timed_five_owners_cost_little_more_than_two() {
     let cluster = Cluster::start(5).await;
     at_rest(&cluster, 5).await;
     bucket(&cluster, "five", json!({ "n": 5, "r": 3, "w": 3 })).await;
     bucket(&cluster, "two", json!({ "n": 2, "r": 2, "w": 2 })).await;
     let clients: Vec<Client> = (0..5).map(|node| cluster.client(node)).collect();
-    let times = if rounds() > 1 { 2_000 } else { 30 };
     let mut took: [[Vec<Duration>; 2]; 2] = Default::default();
-    for time in 0..times {
+    for time in 0..2_000 {
         for (bucket, took) in ["five", "two"].into_iter().zip(&mut took) {
             for (method, took) in ["PUT", "GET"].into_iter().zip(took) {
                 let path = format!("/v1/kv/{bucket}/k{}", time % 200);
@@ -153,9 +152,7 @@ async fn five_owners_cost_little_more_than_two() {
     let ratio = |five: Duration, two: Duration| five.as_secs_f64() / two.as_secs_f64();
     let (puts, gets) = (ratio(five_put, two_put), ratio(five_get, two_get));
     println!("p50 put {five_put:?} to {two_put:?}: {puts:.2}; get {five_get:?} to {two_get:?}: {gets:.2}");
-    if rounds() > 1 {
-        assert!(puts <= 1.3 && gets <= 1.3, "{puts:.2} {gets:.2}");
-    }
+    assert!(puts <= 1.3 && gets <= 1.3, "{puts:.2} {gets:.2}");
 }
 
 /// What a node says of each other.

@@ -454,7 +454,7 @@ async fn watch(mut stream: ringfort::cli::client::Answer, beats: usize) -> usize
 const LIVE_PERCENT_MAX: f64 = 5.0;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_live_pages_cost_a_node_little() {
+async fn timed_twenty_live_pages_cost_a_node_little() {
     let dir = roomy();
     let nodes = cluster(dir.path(), 3).await;
     owned_by(&nodes[0], &[1, 2, 3]).await;

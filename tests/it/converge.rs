@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::support::{call, eventually};
+use crate::support::{assert_speed, call, eventually};
 use crate::wire::setting;
 
 /// The one bucket of these tests, the first that was made.
@@ -187,7 +187,7 @@ async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
     cluster.ready(1).await;
     let took = equal(&cluster).await;
     println!("{rows} rows lost on one disk: equal after {took:?}");
-    assert!(took <= size.bound(), "{took:?}");
+    assert_speed(took <= size.bound(), format!("{took:?}"));
     held_by_all(&cluster, (0..size.keys).filter(|key| of(key) == lost)).await;
     let done = repaired(&cluster).await;
     assert!(done >= rows as u64, "{done} of {rows}");
@@ -224,7 +224,7 @@ async fn what_a_node_missed_comes_to_it_also_where_those_who_knew_forgot() {
     }
     let took = equal(&cluster).await;
     println!("{} keys missed and forgotten: equal after {took:?}", size.keys);
-    assert!(took <= size.bound(), "{took:?}");
+    assert_speed(took <= size.bound(), format!("{took:?}"));
     held_by_all(&cluster, (0..size.keys).step_by(size.keys / 50)).await;
     quiet(&cluster, &size).await;
 }
@@ -238,7 +238,7 @@ async fn owners_are_equal_after_half_of_all_messages_was_lost() {
     cluster.cut("");
     let took = equal(&cluster).await;
     println!("half of all messages lost: equal after {took:?}");
-    assert!(took <= size.bound(), "{took:?}");
+    assert_speed(took <= size.bound(), format!("{took:?}"));
     quiet(&cluster, &size).await;
 }
 

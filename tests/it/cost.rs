@@ -1,6 +1,5 @@
 //! What the black box costs: processor time with it and without it, in rounds that
-//! take turns. `tests/run --cost` measures for minutes and holds the figures against what they may be; the check looks
-//! only whether all of it works, for beside other tests there is nothing to measure.
+//! take turns. `tests/run --cost` measures for minutes and holds the figures against what they may be.
 
 use std::path::{Path, PathBuf};
 
@@ -13,12 +12,10 @@ use crate::support::{command, ended, eventually};
 /// Per cent of a core that the black box may take on each node.
 const BOX_PERCENT_MAX: f64 = 1.0;
 
-/// Pairs of rounds, and seconds of each; whether there are enough to hold them against something.
-fn rounds(check: (usize, u64), campaign: (usize, u64)) -> (usize, u64, bool) {
-    let counts = std::env::var_os("RINGFORT_COST").is_some();
-    let (pairs, seconds) = if counts { campaign } else { check };
-    (pairs, seconds, counts)
-}
+/// Pairs of rounds, one with it and one without it.
+const PAIRS: usize = 8;
+/// Seconds of each round.
+const SECONDS: u64 = 20;
 
 fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
@@ -69,17 +66,16 @@ async fn busy(cluster: &Cluster, token: &Path, seconds: u64) -> Vec<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_black_box_takes_one_per_cent_of_a_core_at_the_most() {
-    let (pairs, seconds, counts) = rounds((1, 1), (8, 20));
+async fn timed_the_black_box_takes_one_per_cent_of_a_core_at_the_most() {
     let cluster = Cluster::start(3).await;
     let token = token_file(cluster.dir.path(), cluster.token());
-    let _warm = busy(&cluster, &token, seconds.min(5)).await;
+    let _warm = busy(&cluster, &token, 5).await;
     let (mut with, mut without) = (vec![Vec::new(); 3], vec![Vec::new(); 3]);
-    for pair in 0..pairs {
+    for pair in 0..PAIRS {
         // The first of a pair is with it in one, without it in the next.
         for is_on in [pair % 2 == 0, pair % 2 == 1] {
             cluster.cut(if is_on { "" } else { "no-box" });
-            let percent = busy(&cluster, &token, seconds).await;
+            let percent = busy(&cluster, &token, SECONDS).await;
             let told = if is_on { &mut with } else { &mut without };
             told.iter_mut().zip(&percent).for_each(|(told, percent)| told.push(*percent));
             eprintln!("black box {}: {percent:.1?} % of a core", if is_on { "on " } else { "off" });
@@ -95,7 +91,7 @@ async fn the_black_box_takes_one_per_cent_of_a_core_at_the_most() {
             median(&with[node]),
             median(&without[node]),
         );
-        assert!(!counts || difference <= BOX_PERCENT_MAX, "node {}: {difference:.2} % of a core", node + 1);
+        assert!(difference <= BOX_PERCENT_MAX, "node {}: {difference:.2} % of a core", node + 1);
     }
 }
 

@@ -19,7 +19,7 @@ use crate::cluster::Cluster;
 use crate::console::{Browser, until_it_says};
 use crate::groups::Group;
 use crate::rescue;
-use crate::support::{Ended, Node, call, command, ended, eventually};
+use crate::support::{Ended, Node, assert_speed, call, command, ended, eventually};
 
 /// From the supervisor's look to the file on another machine.
 const ELSEWHERE: Duration = Duration::from_secs(5);
@@ -226,7 +226,7 @@ async fn every_way_to_fail_is_reported_on_another_node_and_harms_nobody_else() {
             "{report:#}"
         );
         assert!(report["reason"].as_str().unwrap().contains(way.reason), "{report:#}");
-        assert!(took < ELSEWHERE, "{took:?}");
+        assert_speed(took < ELSEWHERE, format!("{}: {took:?}", way.name));
         assert_eq!(report["name"], "n2");
         assert!(report["log"].as_array().unwrap().len() > 3, "{report:#}");
         known.insert(id);
@@ -326,7 +326,7 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
         reason.starts_with("vanished without a word") && reason.contains("the last news of it came at"),
         "{reason}"
     );
-    assert!(killed.elapsed() < Duration::from_secs(6), "{:?}", killed.elapsed());
+    assert_speed(killed.elapsed() < Duration::from_secs(6), format!("{:?}", killed.elapsed()));
     let all = crashes().await;
     assert_eq!(all["crashes"][0]["kept_on"], json!([1, 3]), "{all:#}");
     assert_eq!(all["unheard"][0]["node"], NUMBER, "{all:#}");

@@ -7,7 +7,7 @@ use ringfort::cli::client::Target;
 use serde_json::{Value, json};
 
 use crate::cluster_faces::{get, invite, owned_by};
-use crate::support::{Node, call, command, ended, eventually};
+use crate::support::{Node, assert_speed, call, command, ended, eventually};
 
 async fn start(dir: &Path, name: &str, zone: &str, join: Option<&str>) -> Node {
     let words = ["--name", name, "--zone", zone, "--listen", "http://127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
@@ -120,12 +120,15 @@ async fn under_a_thousand_requests_a_second_a_drained_node_is_left_within_five_s
     .await;
     let run = run.await.unwrap();
     let report = run.json();
-    assert_eq!((run.code, &report["failed"], &report["missed"]), (0, &json!(0), &json!(0)), "{run:?}");
-    assert!(report["answered"].as_u64().unwrap() > 10_000 && report["moved"].as_u64().unwrap() >= 64, "{report}");
+    crate::load::nothing_failed(&run);
+    assert!(report["moved"].as_u64().unwrap() >= 64, "{report}");
+    assert_speed(report["answered"].as_u64().unwrap() > 10_000, &report);
     let last = counts.last().unwrap().1;
     let left = counts.iter().find(|(_, count)| *count == last).unwrap().0;
-    assert!(left < Duration::from_secs(5), "the last request came {left:?} after the node was drained");
-    assert!(answered(&nodes[1]).await > 1000, "those in the same zone took over");
+    assert_speed(left < Duration::from_secs(5), format!("the last request came {left:?} after the node was drained"));
+    let taken_over = answered(&nodes[1]).await;
+    assert!(taken_over > 0, "those in the same zone took over");
+    assert_speed(taken_over > 1000, format!("the same zone answered {taken_over}"));
     eprintln!("{} answered, 0 failed, {} moved, left after {left:?}", report["answered"], report["moved"]);
 
     // A device that is told goes to the near one first; a stranger is told nothing.

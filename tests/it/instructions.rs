@@ -1,6 +1,6 @@
 //! How many instructions the work of a request takes, held against what it took before: a count does not depend on how busy
 //! the machine is, so speed cannot leak away unnoticed. After a change that is meant, `RINGFORT_COUNT_ANEW=1` writes the new
-//! figures into `instructions.txt`.
+//! figures into `instructions.txt`. They are those of the dev profile; `tests/run --performance` counts them.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,8 +16,9 @@ const TOLERANCE: f64 = 10.0;
 /// Says what is to be done, in the program that is counted.
 const SCENARIO: &str = "RINGFORT_SCENARIO";
 
-/// What [`counted`] starts under valgrind; does nothing by itself.
+/// What [`counted`] starts under valgrind.
 #[test]
+#[ignore = "the program whose instructions are counted; it asserts nothing"]
 fn a_scenario_runs_where_it_is_asked_for() {
     let Ok(asked) = std::env::var(SCENARIO) else { return };
     let (name, times) = asked.split_once('=').unwrap();
@@ -31,7 +32,7 @@ fn counted(name: &str, times: u64) -> u64 {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
         .arg(program)
-        .args(["--exact", "instructions::a_scenario_runs_where_it_is_asked_for", "--test-threads=1"])
+        .args(["--exact", "instructions::a_scenario_runs_where_it_is_asked_for", "--ignored", "--test-threads=1"])
         .env(SCENARIO, format!("{name}={times}"))
         .output()
         .unwrap();
@@ -41,7 +42,7 @@ fn counted(name: &str, times: u64) -> u64 {
 }
 
 #[test]
-fn the_work_of_a_request_takes_no_more_instructions_than_before() {
+fn timed_the_work_of_a_request_takes_no_more_instructions_than_before() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/instructions.txt");
     let known = std::fs::read_to_string(&file).unwrap_or_default();
     let (mut now, mut differ) = (String::new(), Vec::new());

@@ -4,8 +4,8 @@
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use http_body_util::{BodyExt, Full};
@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use crate::support::{Ended, Node, command, ended};
+use crate::support::{Ended, Node, assert_speed, command, ended};
 
 /// Runs `ringfort load` on a thread of its own, so that the test may act meanwhile.
 async fn load(dir: &Path, url: &str, token: Option<&Path>, words: &[&str]) -> Ended {
@@ -55,13 +55,24 @@ fn adds_up(report: &Value) {
     );
 }
 
+/// A run with `--json` that was answered and in which nothing failed. Whether all that was due could be sent before the
+/// end depends on the machine.
+#[track_caller]
+pub fn nothing_failed(run: &Ended) {
+    let report = run.json();
+    assert!(report["failed"] == 0 && report["answered"].as_u64().unwrap() > 0, "{run:?}");
+    let kept_up = report["missed"] == 0;
+    assert!(if kept_up { run.code == 0 } else { [3, 4].contains(&run.code) }, "{run:?}");
+    assert_speed(kept_up, &report);
+}
+
 #[tokio::test]
 async fn what_is_asked_for_reaches_the_node_and_adds_up() {
     let dir = tempfile::tempdir().unwrap();
     let (node, url, token) = node_and_token(&dir).await;
     let words = ["--rate", "400", "--seconds", "2", "--devices", "1000", "--size", "200", "--mix", "80", "--fill"];
     let run = load(dir.path(), &url, Some(&token), &[&words[..], &["--json"]].concat()).await;
-    assert_eq!(run.code, 0, "{run:?}");
+    nothing_failed(&run);
     let report = run.json();
     adds_up(&report);
     let due = report["due"].as_u64().unwrap();
@@ -87,7 +98,8 @@ async fn what_is_asked_for_reaches_the_node_and_adds_up() {
     // The same seed asks for the same again; now for people.
     let seed = report["asked"]["seed"].to_string();
     let again = load(dir.path(), &url, Some(&token), &[&words[..10], &["--seed", &seed]].concat()).await;
-    assert_eq!(again.code, 0, "{again:?}");
+    assert!([0, 3, 4].contains(&again.code) && again.out.contains(", 0 failed,"), "{again:?}");
+    assert_speed(again.code == 0, &again.out);
     let head: Vec<&str> = again.out.lines().next().unwrap().split_whitespace().collect();
     assert_eq!(head, ["ANSWERED", "P50", "P90", "P99", "P99.9", "MAX", "FAILED"]);
     assert!(again.out.contains(&format!("{due} requests were due")), "{}", again.out);
@@ -123,8 +135,8 @@ async fn it_refuses_before_it_sends_anything() {
     assert_eq!(missing.code, 66, "{missing:?}");
     assert!(missing.err.contains("ringfort bucket create load --kind lww"), "{}", missing.err);
     owner.tell(hyper::Method::PUT, "/v1/buckets/load", &json!({"kind": "lww"})).await.map_err(|f| f.message).unwrap();
-    let present = load(dir.path(), &url, Some(&device), &short).await;
-    assert_eq!(present.code, 0, "{present:?}");
+    let present = load(dir.path(), &url, Some(&device), &[&short[..], &["--json"]].concat()).await;
+    nothing_failed(&present);
 }
 
 #[tokio::test]
@@ -163,8 +175,11 @@ async fn an_interrupt_prints_what_was_measured_so_far() {
     .await;
     rustix::process::kill_process(running.pid(), Signal::INT).unwrap();
     let run = running.ended();
-    assert!([0, 4].contains(&run.code), "{run:?}");
     let report = run.json();
+    // A busy machine is behind with its requests when the interrupt comes.
+    let is_behind = run.code == 3 && report["failed"] == 0;
+    assert!([0, 4].contains(&run.code) || is_behind, "{run:?}");
+    assert_speed(!is_behind, &report);
     adds_up(&report);
     assert_eq!(report["interrupted"], true);
     assert!(report["writes"]["answered"].as_u64().unwrap() > 50, "{report}");
@@ -216,21 +231,28 @@ struct Staller {
 
 /// How long it stands still.
 const STALL: Duration = Duration::from_secs(1);
-/// When, after the first request for a value.
+/// When at the earliest, after the first request for a value.
 const STALL_AFTER: Duration = Duration::from_secs(1);
+
+/// When the first request for a value came, and when the stall ends.
+#[derive(Default)]
+struct Moments {
+    first: OnceLock<Instant>,
+    goes_on: OnceLock<Instant>,
+}
 
 impl Staller {
     async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (kept_waiting, served) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let first = Arc::new(std::sync::OnceLock::new());
+        let moments = Arc::new(Moments::default());
         let counts = (kept_waiting.clone(), served.clone());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (first, (kept_waiting, served)) = (first.clone(), counts.clone());
+                let (moments, (kept_waiting, served)) = (moments.clone(), counts.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
-                    answer(request, first.clone(), kept_waiting.clone(), served.clone())
+                    answer(request, moments.clone(), kept_waiting.clone(), served.clone())
                 });
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
@@ -241,7 +263,7 @@ impl Staller {
 
 async fn answer(
     request: Request<Incoming>,
-    first: Arc<std::sync::OnceLock<Instant>>,
+    moments: Arc<Moments>,
     kept_waiting: Arc<AtomicU64>,
     served: Arc<AtomicU64>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
@@ -250,10 +272,13 @@ async fn answer(
     if about_bucket {
         return Ok(Response::new(Full::from(r#"{"name":"load","kind":"lww"}"#)));
     }
-    let since = first.get_or_init(Instant::now).elapsed();
-    if (STALL_AFTER..STALL_AFTER + STALL).contains(&since) {
-        kept_waiting.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(STALL_AFTER + STALL - since).await;
+    if moments.first.get_or_init(Instant::now).elapsed() >= STALL_AFTER {
+        // It begins with a request, so that one waits for all of it however late that comes.
+        let goes_on = *moments.goes_on.get_or_init(|| Instant::now() + STALL);
+        if Instant::now() < goes_on {
+            kept_waiting.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep_until(goes_on.into()).await;
+        }
     }
     served.fetch_add(1, Ordering::Relaxed);
     Ok(Response::new(Full::from("value")))
@@ -271,17 +296,16 @@ async fn a_stall_is_seen_by_everyone_who_was_due_meanwhile() {
     assert_eq!(closed.code, 0, "{}", closed.err);
     assert_eq!(closed.json()["open_loop"], false);
     assert_eq!(staller.kept_waiting.load(Ordering::Relaxed), 4);
-    assert!(staller.served.load(Ordering::Relaxed) > 400, "four are less than one in a hundred");
+    assert_speed(staller.served.load(Ordering::Relaxed) > 400, "four are less than one in a hundred");
     assert!(percentile(&closed, "max") > 900_000, "{}", percentile(&closed, "max"));
-    assert!(percentile(&closed, "p99") < 500_000, "{}", percentile(&closed, "p99"));
+    assert_speed(percentile(&closed, "p99") < 500_000, percentile(&closed, "p99"));
 
     // The open loop: of 2,500 due requests, the 500 due while the server stood still waited for it, half a second on
     // average, though again only four were ever inside.
     let staller = Staller::start().await;
     let open = load(dir.path(), &staller.url, None, &[&common[..], &["--rate", "500"]].concat()).await;
-    assert_eq!(open.code, 0, "{}", open.err);
+    nothing_failed(&open);
     adds_up(&open.json());
-    assert_eq!(open.json()["missed"], 0, "{}", open.json());
     assert_eq!(staller.kept_waiting.load(Ordering::Relaxed), 4);
     assert!(percentile(&open, "p99") > 800_000, "{}", percentile(&open, "p99"));
     assert!(percentile(&open, "p90") > 300_000, "{}", percentile(&open, "p90"));
@@ -298,5 +322,6 @@ async fn what_could_not_even_be_sent_is_counted_as_missed() {
     let report = run.json();
     adds_up(&report);
     let missed = report["missed"].as_u64().unwrap();
-    assert!((300..700).contains(&missed), "500 fell due in the last second: {report}");
+    assert!(missed > 0 && report["failed"] == 0, "{report}");
+    assert_speed((300..700).contains(&missed), format!("500 fell due in the last second: {report}"));
 }

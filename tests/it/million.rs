@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use ringfort::cli::client::Client;
 
-use crate::support::{Node, call, ringfort_in};
+use crate::support::{Node, assert_speed, call, ringfort_in};
 use crate::wire;
 
 /// Resident memory of supervisor and worker together, MiB.
 const MEMORY_MAX: u64 = 200;
-/// A page of a list: the median of the campaign; in the check, beside other tests, the quickest.
+/// A page of a list: the median of the campaign; with fewer keys, the quickest.
 const PAGE_MAX: Duration = Duration::from_millis(20);
 /// From the start of the process to its first yes at `/readyz`.
 const START_MAX: Duration = Duration::from_secs(3);
-/// A page of the console at p99; in the campaign only, for in the check it shares the machine with other tests.
+/// A page of the console at p99, in the campaign.
 const CONSOLE_MAX: Duration = Duration::from_millis(50);
 const PAGES: u64 = 200;
 
@@ -114,8 +114,8 @@ async fn a_million_small_keys_fit_in_memory_and_pages_and_starts_stay_quick() {
         pages.len()
     );
     assert!(busy.max(read) <= MEMORY_MAX, "{busy} and {read} MiB");
-    assert!(start <= START_MAX, "{start:?}");
+    assert_speed(start <= START_MAX, format!("a start: {start:?}"));
     let counts = if keys >= 1_000_000 { median } else { times[0] };
-    assert!(counts <= PAGE_MAX, "{counts:?}");
-    assert!(keys < 1_000_000 || slow <= CONSOLE_MAX, "{slow:?}");
+    assert_speed(counts <= PAGE_MAX, format!("a page of a list: {counts:?}"));
+    assert_speed(keys < 1_000_000 || slow <= CONSOLE_MAX, format!("a page of the console: {slow:?}"));
 }

@@ -16,7 +16,7 @@ use ringfort::proto::access::audit::Via;
 use ringfort::proto::access::scope::{Need, Scope};
 
 use crate::support;
-use crate::support::{call, command, ended, eventually};
+use crate::support::{assert_speed, call, command, ended, eventually};
 
 const PASSWORD: &str = "tall ships at dawn";
 
@@ -65,6 +65,34 @@ async fn sign_in(node: &Node, name: &str) -> Session {
 
 fn is_in(node: &Node, session: &Session) -> bool {
     node.caller_of_session(session.secret.reveal(), None).is_ok()
+}
+
+/// Of guesses in a row, six are looked at, and one more after each wait that passed meanwhile: 1 s, 2 s, 4 s and so on.
+#[track_caller]
+fn few_were_looked_at(wrong: usize, took: Duration) {
+    let waits = (took.as_secs() + 1).ilog2().max(1) as usize;
+    assert!((6..=6 + waits).contains(&wrong), "{wrong} in {took:?}");
+    assert_speed(wrong <= 7, format!("{wrong} in {took:?}"));
+}
+
+/// Guesses on until the wait is so long that the next attempt falls into it, also on a busy machine.
+async fn guess_until_the_wait_is_long(guess: impl AsyncFn() -> SignInError) {
+    eventually("a long wait", async || {
+        matches!(guess().await, SignInError::TooMany { retry_after_s: 4.. }).then_some(())
+    })
+    .await;
+}
+
+/// Processor time of this process, and so of its node. Other processes do not add to it.
+fn processor_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().unwrap()
+}
+
+/// Milliseconds that the middle half takes on average: a busy machine has outliers.
+fn mean_ms(mut times: Vec<Duration>) -> f64 {
+    times.sort_unstable();
+    let middle = &times[times.len() / 4..times.len() * 3 / 4];
+    middle.iter().sum::<Duration>().as_secs_f64() * 1000.0 / middle.len() as f64
 }
 
 #[tokio::test]
@@ -153,13 +181,17 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     add_admin(node, "ann").await;
     let stolen = sign_in(node, "ann").await;
     let thief = node.caller_of_session(stolen.secret.reveal(), from("10.6.6.6")).unwrap();
-    let mut outcomes = Vec::new();
+    let (mut outcomes, began) = (Vec::new(), Instant::now());
     for guess in 0..50 {
         let guess = secret(&format!("guess {guess}"));
         outcomes.push(node.change_own_password(&thief, guess, secret("another fine morning")).await.unwrap_err());
     }
     let wrong = outcomes.iter().filter(|error| matches!(error, SignInError::WrongCurrent)).count();
-    assert!((6..=7).contains(&wrong), "{wrong}");
+    few_were_looked_at(wrong, began.elapsed());
+    guess_until_the_wait_is_long(async || {
+        node.change_own_password(&thief, secret("a guess"), secret("another fine morning")).await.unwrap_err()
+    })
+    .await;
     // The same count as that of the sign-in, and nobody else's.
     let there = node.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(there, Err(SignInError::TooMany { .. })));
@@ -213,12 +245,16 @@ async fn guessing_the_claim_code_costs_waits() {
     let opened = open(dir.path()).await;
     let node = &opened.node;
     let code = node.claim_code().unwrap().unwrap().reveal().clone();
-    let mut outcomes = Vec::new();
+    let (mut outcomes, began) = (Vec::new(), Instant::now());
     for _ in 0..50 {
         outcomes.push(node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err());
     }
     let wrong = outcomes.iter().filter(|error| matches!(error, SignInError::WrongCode)).count();
-    assert!((6..=7).contains(&wrong), "{wrong}");
+    few_were_looked_at(wrong, began.elapsed());
+    guess_until_the_wait_is_long(async || {
+        node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err()
+    })
+    .await;
     assert!(node.claim(&code, "eve", secret(PASSWORD), from("10.6.6.6")).await.is_err());
     node.claim(&code, "ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap();
     close(opened).await;
@@ -278,38 +314,36 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         }
     }
     assert!((20..=30).contains(&wrong) && wrong + too_many == 1000, "{wrong} looked at, {too_many} not");
-    // The right password has to wait there too, here in the second after a guess that was looked at.
     eventually("a further guess is looked at", async || {
         let guess = node.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await;
         matches!(guess, Err(SignInError::Wrong)).then_some(())
     })
     .await;
+    // The right password has to wait there too.
+    guess_until_the_wait_is_long(async || node.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await.unwrap_err())
+        .await;
     let there = node.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(there, Err(SignInError::TooMany { .. })));
     // It gets in from anywhere else.
     assert!(is_in(node, &node.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap()));
 
     // One after another from ever new addresses, which no wait slows down: text and time tell nothing.
-    let mut took = [Vec::new(), Vec::new()];
+    let (mut took, mut worked) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
     for guess in 0..128_u32 {
         // Not in turns: two threads that work in turns are not equally quick.
         let (known, name) = if guess.count_ones() % 2 == 0 { (0, "ann") } else { (1, "nobody") };
         let address = format!("10.2.{guess}.1");
-        let begun = Instant::now();
+        let (begun, before) = (Instant::now(), processor_time());
         let refused = node.sign_in(name, secret("wrong again"), from(&address)).await.unwrap_err();
         took[known].push(begun.elapsed());
+        worked[known].push(processor_time() - before);
         assert_eq!(refused.to_string(), "the name or the password is not right; you are not signed in");
     }
-    // Of the middle half: a busy machine has outliers.
-    let mean_ms = |times: &mut Vec<Duration>| {
-        times.sort_unstable();
-        let middle = &times[times.len() / 4..times.len() * 3 / 4];
-        middle.iter().sum::<Duration>().as_secs_f64() * 1000.0 / middle.len() as f64
-    };
-    let [known, unknown] = &mut took;
-    let (known, unknown) = (mean_ms(known), mean_ms(unknown));
+    let [known, unknown] = worked.map(mean_ms);
+    assert!((0.67..1.5).contains(&(known / unknown)), "{known:.1} ms and {unknown:.1} ms of a processor");
+    let [known, unknown] = took.map(mean_ms);
     eprintln!("a wrong password takes {known:.1} ms for a known name, {unknown:.1} ms for an unknown one");
-    assert!((0.67..1.5).contains(&(known / unknown)), "{known:.1} ms and {unknown:.1} ms");
+    assert_speed((0.67..1.5).contains(&(known / unknown)), format!("{known:.1} ms and {unknown:.1} ms"));
 
     let state = node.state();
     let told: Vec<&str> = state.audit.entries().map(|entry| entry.what.as_str()).collect();

@@ -18,6 +18,13 @@ pub const BINARY: &str = env!("CARGO_BIN_EXE_ringfort");
 /// Nothing here takes longer, even on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
+/// Asserts how fast this machine did something, but only where `RINGFORT_TIMED` is set: in the check, beside other tests,
+/// a time says nothing about the product. List each test that calls this in the profile `timed` of `.config/nextest.toml`.
+#[track_caller]
+pub fn assert_speed(holds: bool, measured: impl std::fmt::Display) {
+    assert!(holds || std::env::var_os("RINGFORT_TIMED").is_none(), "too slow: {measured}");
+}
+
 /// The real data of the README: 28,298 rows.
 pub fn airports() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/airports.csv")

@@ -48,7 +48,7 @@ fn a_tombstone_that_a_read_brings_back_is_purged_again() {
 }
 
 #[test]
-fn a_thousand_seconds_pass_in_one() {
+fn timed_a_thousand_seconds_pass_in_one() {
     // Three nodes, fifty operations a second, and whatever may go wrong with them.
     let rough = [Fault::Loss, Fault::Twice, Fault::Late, Fault::Crash, Fault::Split, Fault::Pause, Fault::SlowDisk];
     let paces = (0..5).map(|_| {

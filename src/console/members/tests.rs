@@ -106,11 +106,17 @@ fn shown(html: &str) -> Vec<u64> {
 }
 
 #[test]
-fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
+fn timed_a_page_of_ten_thousand_machines_is_made_within_two_seconds() {
     let begun = time::mono();
     let html = page(rows(10_000), choice("/members"));
     let took = time::mono() - begun;
     assert!(took < Duration::from_secs(2), "one page took {took:?}");
+    assert_eq!(shown(&html).len(), MEMBERS_ROWS_MAX);
+}
+
+#[test]
+fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
+    let html = page(rows(10_000), choice("/members"));
     assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
     assert_eq!(shown(&html), (1..=50).collect::<Vec<_>>());
     assert!(html.contains("100 of 10000 machines need attention.") && html.contains("1 to 50 of 10000"), "{html}");

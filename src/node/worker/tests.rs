@@ -73,7 +73,7 @@ async fn a_sample_tells_how_busy_a_task_was_since() {
 }
 
 #[tokio::test]
-async fn measuring_costs_little() {
+async fn timed_measuring_costs_little() {
     /// Turns of one task.
     const TURNS: u32 = 50_000;
     let begun = time::mono();
