@@ -13,7 +13,6 @@ use crate::control::revoked;
 use crate::error::NodeError;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, rng, time};
-use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::access::credential::Credential;
 use ringfort_proto::access::maker::Maker;

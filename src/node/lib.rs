@@ -18,7 +18,7 @@ use crate::cluster::handoff::Pace;
 use crate::cluster::links::Reach;
 use crate::cluster::members::Turn;
 use crate::cluster::repair::Repair;
-use crate::cluster::view::{View, Wire};
+use crate::cluster::view::View;
 use crate::control::Control;
 use crate::diagnostics::activity;
 use crate::diagnostics::alarms::Alarms;

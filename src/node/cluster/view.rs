@@ -11,7 +11,6 @@ use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::{rng, time};
-use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
