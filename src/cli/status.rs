@@ -49,7 +49,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         }
     }
     output::line("");
-    output::table(&table(&machines));
+    output::table(&table(&machines, status.get("node")));
     output::line("");
     show_rest(&status);
     Ok(())
@@ -71,7 +71,8 @@ fn show_alarm(alarm: &Value, name: &impl Fn(&Value) -> String, verbose: bool) {
     output::line(format_args!("  {}", text::with_names(&word(alarm, "/to_do"))));
 }
 
-fn table(machines: &Value) -> Vec<Vec<String>> {
+/// `asked` is the machine that answers. It knows its own uptime, but of the others only when it noticed their state.
+fn table(machines: &Value, asked: Option<&Value>) -> Vec<Vec<String>> {
     let head = ["MACHINE", "STATE", "REQUESTS", "LOAD", "DISK FREE", "RELEASE"].map(str::to_owned).to_vec();
     let row = |machine: &Value| {
         let is_there = matches!(word(machine, "/state").as_str(), "up" | "suspect");
@@ -82,9 +83,11 @@ fn table(machines: &Value) -> Vec<Vec<String>> {
             _ if !is_there => String::new(),
             other => format!(", {other}"),
         };
+        let (state, age) = (word(machine, "/state"), ago(machine, "/since"));
+        let lasts = if machine.get("id") == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
         vec![
             word(machine, "/name"),
-            format!("{}{serving} for {}", word(machine, "/state"), ago(machine, "/since")),
+            format!("{state} {lasts}{serving}"),
             dash(figure("/figures/requests_per_s").map(|rate| format!("{rate}/s"))),
             dash(figure("/figures/load").map(|load| format!("{load} %"))),
             dash(figure("/figures/disk_free").map(output::size)),
@@ -139,5 +142,27 @@ pub fn version(as_json: bool) {
         let linked =
             if LINKED == "static" { "" } else { ", linked dynamically: it runs only on systems like this one" };
         output::line(format_args!("ringfort {} ({COMMIT}){linked}", release::own()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use ringfort_base::time;
+
+    /// The column STATE, as machine 1 shows itself and a second machine.
+    fn states(second: &str) -> Vec<String> {
+        let since = time::rfc3339(time::wall_ms() - 59_000);
+        let machine = |id: u64, state: &str| json!({ "id": id, "state": state, "serving": "yes", "since": since });
+        let machines = json!({ "members": [machine(1, "up"), machine(2, second)] });
+        super::table(&machines, Some(&json!(1))).iter().skip(1).map(|row| row[1].clone()).collect()
+    }
+
+    #[test]
+    fn only_the_machine_that_answers_is_shown_with_an_uptime() {
+        let states = states("up");
+        assert!(states[0].starts_with("up for "), "{states:?}");
+        assert!(states[1].starts_with("up (noticed ") && states[1].ends_with(" ago)"), "{states:?}");
     }
 }

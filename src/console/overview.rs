@@ -11,6 +11,7 @@ use crate::members::Light;
 use crate::overview::charts::Slots;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
+use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -77,6 +78,8 @@ struct Verdict {
 struct Tile {
     id: u64,
     name: String,
+    /// The one that is asked.
+    me: bool,
     state: Light,
     since: String,
     needs_a_look: bool,
@@ -155,7 +158,7 @@ async fn view(node: &Node, range: Range) -> View {
     let alarms = alarms::of(&node.alarms(), &names);
     let (slots, survives) = (Slots::of(&activity, range, time::wall_ms()), node.survives());
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
-    let mut tiles: Vec<Tile> = node.members().into_iter().map(tile).collect();
+    let mut tiles: Vec<Tile> = node.members().into_iter().map(|member| tile(node.who().node, member)).collect();
     let machines = tiles.len();
     tiles.sort_by_key(|tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
@@ -191,12 +194,13 @@ fn verdict(node: &Node, alarms: &[AlarmView]) -> Verdict {
     Verdict { kind: if node.is_draining() { "warn" } else { kind }, sentence }
 }
 
-fn tile(member: MemberView) -> Tile {
+fn tile(me: NodeId, member: MemberView) -> Tile {
     let (state, serving) = (members::state(&member), members::serving(&member));
     // Where it is there, what it does for devices says more.
     let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() { serving } else { state };
     Tile {
         id: member.id.0,
+        me: member.id == me,
         needs_a_look: !matches!(state.kind, "ok" | "") || member.figures.as_ref().is_some_and(members::is_low),
         figures: member.figures.filter(|_| matches!(member.state, "up" | "suspect")),
         name: member.name,

@@ -158,3 +158,9 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
     assert_eq!(address(link(&html, "prev").unwrap()), "/members?show=all&find=&after=10");
     assert_eq!(link(&page(rows(50), choice("/members")), "next"), None);
 }
+
+#[test]
+fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
+    let html = page(rows(3), choice("/members"));
+    assert_eq!((html.matches(">for <time").count(), html.matches(">noticed <time").count()), (1, 2), "{html}");
+}

@@ -47,7 +47,7 @@ pub struct MemberView {
     /// First light: whether it is reached by its lanes.
     pub link: &'static str,
     pub release: String,
-    /// Since when it is in this state.
+    /// When this node noticed that state, so never before this node's own start. Gossip carries no uptime.
     pub since: String,
     pub reason: String,
     /// Where other nodes reach it.
