@@ -103,8 +103,13 @@ impl CrashId {
     #[must_use]
     pub fn rank(&self, now_ms: u64) -> (bool, Self) {
         const DAY_MS: u64 = 24 * 3_600_000;
-        let at_ms: u64 = self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0);
-        (!dates::is_future(at_ms.saturating_sub(DAY_MS), now_ms), self.clone())
+        (!dates::is_future(self.made_ms().saturating_sub(DAY_MS), now_ms), self.clone())
+    }
+
+    /// When the report was made. For a run whose end nobody noted, that is the next start, long after [`Report::at`].
+    #[must_use]
+    pub fn made_ms(&self) -> u64 {
+        self.0.get(..TIME_DIGITS).and_then(|time| time.parse().ok()).unwrap_or(0)
     }
 
     /// Whose.
@@ -162,7 +167,7 @@ pub struct Report {
     pub id: CrashId,
     pub node: NodeId,
     pub name: String,
-    /// When it was seen, wall clock of that machine.
+    /// When it was seen, wall clock of that machine. Of a run whose end was not noted: its last sign of life.
     pub at: String,
     /// The same in milliseconds since 1970.
     pub at_ms: u64,

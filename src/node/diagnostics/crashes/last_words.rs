@@ -114,10 +114,10 @@ impl Node {
     /// are not compared, but how long ago each was. A report that was long on its way makes a short run too short for that.
     fn end_known(&self, report: &Report) -> Option<End> {
         let since_ms = report.since_ms?;
-        let ran_ms = report.at_ms.saturating_sub(since_ms);
+        let began_ago_ms = report.id.made_ms().saturating_sub(since_ms);
         let is_of_that_run = |end: &&End| match end.reported_ms {
             Some(at_ms) => at_ms > since_ms,
-            None => now_ms().saturating_sub(end.heard_ms) < ran_ms,
+            None => now_ms().saturating_sub(end.heard_ms) < began_ago_ms,
         };
         self.0.ends.lock().get(&report.node).filter(is_of_that_run).cloned()
     }

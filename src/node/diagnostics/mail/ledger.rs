@@ -55,7 +55,8 @@ impl Ledger {
     /// Of all reports of this machine, those that may need a mail. Forgets the causes that have no recent report.
     pub(super) fn new_crashes(&mut self, mut all: Vec<Short>, now_ms: u64) -> Vec<Short> {
         let recent = now_ms.saturating_sub(time::millis(MAIL_KEPT))..=now_ms.saturating_add(dates::AHEAD_MS_MAX);
-        let at_ms = |crash: &Short| time::parse_rfc3339(&crash.at).unwrap_or_default();
+        // A machine that was off for a week reports an old crash, and that is still news.
+        let at_ms = |crash: &Short| time::parse_rfc3339(&crash.at).unwrap_or_default().max(crash.id.made_ms());
         let is_recent = |crash: &Short| recent.contains(&at_ms(crash));
         self.reports.retain(|id| all.iter().any(|crash| crash.id == *id));
         self.crashes.retain(|cause| all.iter().any(|crash| crash.fingerprint == *cause && is_recent(crash)));
@@ -108,5 +109,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn an_old_crash_that_is_reported_only_now_is_mailed() {
+        const DAY: u64 = 86_400_000;
+        let (now, then) = (21_000 * DAY, 20_970 * DAY);
+        let id = CrashId::new(now, NodeId(1), 7);
+        let crash = Report::new(id, time::rfc3339(then), then, Kind::Power, "killed".to_owned()).finish().short();
+        assert_eq!(Ledger::default().new_crashes(vec![crash], now).len(), 1);
     }
 }

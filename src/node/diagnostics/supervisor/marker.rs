@@ -6,11 +6,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::diagnostics::blackbox::figures::FIGURES_DIR;
 use crate::diagnostics::crashes::classify;
 use crate::diagnostics::inside::procfs;
+use crate::diagnostics::timeline::TIMELINE_DIR;
+use crate::diagnostics::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::crash::{Kind, Report, UNNOTED};
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::Identity;
 use ringfort_store::{data_dir, identity};
@@ -36,11 +40,16 @@ pub struct Marker {
     path: PathBuf,
     /// Of which worker it tells, where it is written.
     of: Option<u32>,
+    /// The last sign of life of the run before, in wall milliseconds.
+    alive_ms: Option<u64>,
 }
 
 impl Marker {
+    /// Call it before the first worker starts, because that worker adds its own signs of life.
     pub fn of(data: &Path) -> Self {
-        Self { path: data.join(FILE), of: None }
+        let path = data.join(FILE);
+        let alive_ms = if path.exists() { last_sign_of_life(data) } else { None };
+        Self { path, of: None, alive_ms }
     }
 
     /// Writes it once the worker has the directory. The first time the one of before is looked for: what is returned is the
@@ -50,7 +59,7 @@ impl Marker {
             return None;
         }
         let before = if self.of.is_none() { self.found() } else { None };
-        let reported = before.and_then(|before| report(&before, data));
+        let reported = before.and_then(|before| report(&before, self.alive_ms, data));
         self.of = Some(worker);
         let now = Running {
             boot: procfs::boot(),
@@ -81,8 +90,15 @@ impl Marker {
     }
 }
 
+/// When the node last wrote its figures, which it does every ten seconds, or its timeline. The log does not count: a start that
+/// is refused writes to it, too.
+fn last_sign_of_life(data: &Path) -> Option<u64> {
+    let last_line = |book: &str| logs::reader(data.join(blackbox::DIR).join(book)).tail(1).ok()?.pop();
+    [FIGURES_DIR, TIMELINE_DIR].into_iter().filter_map(last_line).map(|line| Stamp(line.mark.stamp).ms()).max()
+}
+
 /// What may have been: nobody saw it.
-fn report(before: &Running, data: &Path) -> Option<Report> {
+fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report> {
     // A report that is of nobody would be of no use to others.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
     let Running { boot, started, oom_kills, .. } = before;
@@ -105,6 +121,10 @@ fn report(before: &Running, data: &Path) -> Option<Report> {
     let mut report = classify::report(node, Kind::Power, reason, &CrashContext::default())?;
     report.name = name;
     report.since_ms = time::parse_rfc3339(started);
+    // A clock that was ahead must not date the crash after its report.
+    report.at_ms = alive_ms.max(report.since_ms).map_or(report.at_ms, |last_ms| last_ms.min(report.at_ms));
+    report.at = time::rfc3339(report.at_ms);
+    report.uptime_ms = report.since_ms.map_or(0, |since_ms| report.at_ms.saturating_sub(since_ms));
     let report = report.finish();
     tracing::warn!(id = report.id.as_str(), reason = report.reason, "the run before ended as a whole");
     let crashes = Crashes::of(data);
@@ -116,11 +136,51 @@ fn report(before: &Running, data: &Path) -> Option<Report> {
 
 #[cfg(test)]
 mod tests {
-    use super::Marker;
+    use std::collections::BTreeMap;
+    use std::path::Path;
+
+    use serde_json::json;
+
+    use super::{FIGURES_DIR, FILE, Marker, Stamp, TIMELINE_DIR};
     use crate::diagnostics::inside::procfs;
+    use crate::diagnostics::logs;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::time;
     use ringfort_proto::diagnostics::crash::Kind;
+    use ringfort_proto::diagnostics::figures::Look;
     use ringfort_store::crashes::Crashes;
     use ringfort_store::identity;
+    use ringfort_store::logbook::{Bounds, Writer};
+
+    fn write_line(data: &Path, book: &str, at_ms: u64) {
+        let bounds = Bounds { segment_bytes: 1 << 20, total_bytes: 1 << 22 };
+        let mut writer = Writer::open(&data.join("blackbox").join(book), bounds, logs::read_mark).unwrap();
+        let line = Look { stamp: Stamp::of_ms(at_ms), figures: BTreeMap::new() }.to_record(NodeId(1), 1).encode();
+        writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+        writer.flush().unwrap();
+    }
+
+    #[test]
+    fn a_killed_run_is_dated_by_its_last_sign_of_life() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        std::fs::create_dir(data.join("blackbox")).unwrap();
+        std::fs::create_dir(data.join("identity")).unwrap();
+        let who = identity::create(&data.join("identity"), "n").unwrap();
+        identity::confirm(&data.join("identity"), &who).unwrap();
+        let now_ms = time::wall_ms();
+        let (started_ms, alive_ms) = (now_ms - 600_000, now_ms - 120_000);
+        let running = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });
+        std::fs::write(data.join(FILE), running.to_string()).unwrap();
+        write_line(data, TIMELINE_DIR, started_ms);
+        write_line(data, FIGURES_DIR, alive_ms);
+        let mut marker = Marker::of(data);
+        // The new worker writes before its supervisor sees that it has the directory.
+        write_line(data, TIMELINE_DIR, now_ms);
+        let report = marker.note_holding(true, 7, data).unwrap();
+        assert_eq!((report.at_ms, report.uptime_ms), (alive_ms, 480_000));
+        assert!(report.at == time::rfc3339(alive_ms) && report.id.made_ms() >= now_ms, "{report:?}");
+    }
 
     #[test]
     fn a_run_that_was_never_ended_is_reported_once_and_says_whether_the_machine_restarted() {
