@@ -412,3 +412,15 @@ async fn a_killed_dev_takes_its_node_and_a_killed_node_ends_dev() {
     assert!(refused.code == 69 && refused.err.contains("in use by another ringfort process"), "{refused:?}");
     assert!(node.is_ready().await && !dir.path().join("d/dev.json").exists());
 }
+
+#[tokio::test]
+async fn a_token_for_a_missing_bucket_is_made_with_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_node, cli) = node_and_cli(&dir).await;
+    good(cli(&["bucket", "create", "airports", "--kind", "lww"]));
+    let create = |name: &str, only: &str| good(cli(&["token", "create", name, "--scope", "data", "--only", only]));
+    let mistyped = create("mistyped", "airport/de/");
+    assert!(mistyped.out.lines().count() == 1 && mistyped.err.contains("no bucket `airport`"), "{mistyped:?}");
+    let right = create("right", "airports/de/");
+    assert!(!right.err.contains("warning"), "{right:?}");
+}

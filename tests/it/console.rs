@@ -547,3 +547,18 @@ async fn a_link_that_was_not_opened_by_hand_asks_first() {
     assert_eq!(ann.get("/").await.status, 200);
     assert_eq!(ann.post(path, &[]).await.status, 404, "it works once");
 }
+
+#[tokio::test]
+async fn the_token_form_offers_the_buckets_and_warns_of_a_missing_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&dir).await;
+    let bucket = json!({ "kind": "lww" }).to_string();
+    assert_eq!(call(&node.owner(), "PUT", "/v1/buckets/airports", &[], bucket).await.status, 201);
+    let ann = Browser::signed_in(&node, "ann", &["admin"]).await;
+    assert!(ann.page("/settings/tokens").await.contains("<code>airports</code>"));
+    let fields = [("name", "fleet"), ("scope", "data"), ("only", "airport/de/\nairports/de/")];
+    let made = ann.post("/settings/tokens", &fields).await;
+    let html = made.text();
+    assert!(html.contains("id=\"secret\"") && html.contains("no bucket <code>airport</code>"), "{html}");
+    assert!(!html.contains("no bucket <code>airports</code>"), "{html}");
+}

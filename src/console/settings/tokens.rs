@@ -1,5 +1,7 @@
 //! `/settings/tokens`: what devices and programs show with each request.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
@@ -25,6 +27,9 @@ pub const REMOVE: &str = "/settings/tokens/{id}/remove";
 pub const LIFETIMES: [(&str, &str); 4] =
     [("365d", "A year"), ("90d", "90 days"), ("7d", "A week"), ("", "Until it is removed")];
 
+/// Buckets that the form names: more would bury the fields below.
+pub const BUCKETS_OFFERED: usize = 30;
+
 #[derive(Template)]
 #[template(path = "settings/tokens.html")]
 struct Tokens {
@@ -39,6 +44,9 @@ struct Tokens {
     secret: Option<Redacted<String>>,
     /// A command that uses it.
     try_it: String,
+    buckets: Vec<String>,
+    /// Buckets that the new token names and that do not exist.
+    missing: BTreeSet<String>,
 }
 
 #[derive(Template)]
@@ -60,6 +68,8 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
         done: "",
         secret: None,
         try_it: String::new(),
+        buckets: node.buckets().into_iter().map(|(name, _)| name).collect(),
+        missing: BTreeSet::new(),
     }
 }
 
@@ -75,7 +85,12 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let name = form.text("name").to_owned();
     match try_add(&node, &visit, &form).await {
-        Ok((secret, try_it)) => page::render(&Tokens { name, secret: Some(secret), try_it, ..blank(&node, &visit) }),
+        Ok((rights, secret)) => {
+            let (blank, try_it) = (blank(&node, &visit), first_use(&node, &rights));
+            let named = rights.only.iter().map(|area| area.bucket.clone());
+            let missing = named.filter(|bucket| !blank.buckets.contains(bucket)).collect();
+            page::render(&Tokens { name, secret: Some(secret), try_it, missing, ..blank })
+        }
         Err(problem) => {
             let ticked = form.all("scope").filter_map(Scope::parse).collect();
             let (only, lifetime) = (form.text("only").to_owned(), form.text("lifetime").to_owned());
@@ -85,17 +100,16 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     }
 }
 
-/// Makes the token; its secret, and a command that shows that it works.
-async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Redacted<String>, String), Problem> {
+/// Makes the token; its rights and its secret.
+async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Rights, Redacted<String>), Problem> {
     let scopes = settings::scopes(form)?;
     let only = form.text("only").lines().map(str::trim).filter(|line| !line.is_empty());
     let rights = Rights::new(scopes, only)
         .map_err(|reason| Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")))?;
-    let try_it = first_use(node, &rights);
     let lifetime = form.text("lifetime");
     let ttl_ms = if lifetime.is_empty() { None } else { Some(query::ttl_ms("lifetime", lifetime)?) };
-    let (_, secret) = node.add_token(&visit.caller, form.text("name"), rights, ttl_ms).await?;
-    Ok((secret, try_it))
+    let (_, secret) = node.add_token(&visit.caller, form.text("name"), rights.clone(), ttl_ms).await?;
+    Ok((rights, secret))
 }
 
 /// Stores a value where the token may, and reads it; one that only reads lists keys.
