@@ -97,7 +97,8 @@ pub(super) fn request_id() -> String {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let request_id = request_id();
-        if self.status.is_server_error() {
+        // The rescue console refuses every device. A line for each would push the cause of the crash out of the log.
+        if self.status.is_server_error() && self.code != crate::rescue::IN_RESCUE {
             tracing::warn!(request_id, problem = self.code, detail = self.detail, "a request was not served");
         }
         let body = Body::from(self.document(&request_id).to_string());

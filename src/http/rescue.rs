@@ -19,6 +19,8 @@ use ringfort_proto::access::scope::Need;
 
 /// What devices are told to wait before they ask a node in rescue again: long enough to go to another one instead.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
+/// The code of [`in_rescue`].
+pub(crate) const IN_RESCUE: &str = "rescue";
 
 /// How a route set answers what is refused in front of its handlers.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
@@ -135,6 +137,6 @@ pub fn in_rescue() -> Problem {
     Problem {
         outcome: Some("failed"),
         retry_after_s: Some(RESCUE_RETRY_AFTER_S),
-        ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, "rescue", detail)
+        ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, IN_RESCUE, detail)
     }
 }

@@ -392,6 +392,7 @@ fn at_the_terminal(patient: &Patient) {
     for part in ["RESCUE", "5 times in a row", "exit status 1", "How to go on", "Crash reports", "What it said last"] {
         assert!(shown.out.contains(part), "no {part} in {shown:?}");
     }
+    assert!(!shown.out.contains("problem=rescue"), "devices that were sent away are not logged: {shown:?}");
     let document = patient.ringfort(&["--json"]).json();
     assert_eq!(
         (&document["state"], &document["ends"], &document["operators"]),

@@ -1,6 +1,7 @@
 //! Summarises a stopped node from its data directory: why it ended, its log, obvious disk problems and advice. It only
 //! reads. The rescue console and the command line both use it.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
@@ -24,11 +25,14 @@ use ringfort_proto::diagnostics::rescue::{Cause, LastEnd, RescueHandover};
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
+use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, space};
 
 /// Lines of the log on the first page and at a terminal.
 const RESCUE_LOG_LINES: usize = 20;
+/// Lines that are read to find those: more than a worker logs of one refusal in a short life under load.
+const RESCUE_LOG_LINES_READ: usize = 4096;
 /// Free bytes below which a disk counts as full for a node that does not come up, where that is less than a twentieth of it: a
 /// start writes a segment of the journal and some tables.
 const RESCUE_ROOM_BYTES: u64 = 64 * 1024 * 1024;
@@ -266,10 +270,22 @@ impl DataLocation {
         }
     }
 
+    /// The last lines, oldest first. Under load one refusal would fill them, so only the last of each kind is shown.
     fn tail(&self, name: &str) -> Vec<String> {
-        let lines = logs::reader(self.log_dir()).tail(RESCUE_LOG_LINES).unwrap_or_default();
-        let records = lines.iter().filter_map(|line| Record::parse(&line.bytes));
-        records.map(|record| text::line(&record, name)).collect()
+        let want =
+            Want { lines_max: RESCUE_LOG_LINES_READ, bytes_max: RESCUE_LOG_LINES_READ * 1024, ..Want::default() };
+        let page =
+            logs::reader(self.log_dir()).page(ReadFrom::Before(u64::MAX), &want, &Everything).unwrap_or_default();
+        let mut seen = BTreeSet::new();
+        let is_shown = |record: &Record| {
+            // A refusal names its `problem`, and the note that lines of it were left out names their `place`.
+            let kind = record.fields.get("problem").or_else(|| record.fields.get("place"));
+            kind.is_none_or(|kind| seen.insert((record.message.clone(), kind.clone())))
+        };
+        let records = page.lines.iter().filter_map(|line| Record::parse(&line.bytes)).filter(is_shown);
+        let mut lines: Vec<String> = records.take(RESCUE_LOG_LINES).map(|record| text::line(&record, name)).collect();
+        lines.reverse();
+        lines
     }
 
     pub(super) fn log_dir(&self) -> PathBuf {
@@ -329,11 +345,15 @@ mod tests {
 
     use super::{DataLocation, State};
     use crate::diagnostics::doctor::Verdict;
+    use crate::diagnostics::logs;
     use crate::diagnostics::logs::merged::LogQuery;
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_proto::diagnostics::logline::{Level, Record};
     use ringfort_proto::diagnostics::rescue::RescueHandover;
     use ringfort_store::crashes::Crashes;
+    use ringfort_store::logbook::{Bounds, Writer};
 
     fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
@@ -373,5 +393,32 @@ mod tests {
         let place = DataLocation { data: dir.path().to_owned(), reserve: 0 };
         let page = place.log(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty() && page.next.is_none(), "{page:?}");
+    }
+
+    #[test]
+    fn one_refusal_does_not_hide_the_lines_before_the_crash() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = DataLocation { data: dir.path().to_owned(), reserve: 0 };
+        let bounds = Bounds { segment_bytes: 1 << 20, total_bytes: 1 << 22 };
+        let mut writer = Writer::open(&place.log_dir(), bounds, logs::read_mark).unwrap();
+        let refusals = std::iter::repeat_n(("a request was not served", Some("recovering")), 2000);
+        let said = [("the disk fails", None)].into_iter().chain(refusals).chain([("the worker ended", None)]);
+        for (n, (message, problem)) in (1..).zip(said) {
+            let record = Record {
+                stamp: Stamp::of_ms(n),
+                node: NodeId(1),
+                n,
+                level: Level::Warn,
+                target: "ringfort".to_owned(),
+                message: message.to_owned(),
+                fields: problem.map(|code: &str| ("problem".to_owned(), code.to_owned())).into_iter().collect(),
+                spans: Vec::new(),
+            };
+            let line = record.encode();
+            writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+        }
+        writer.flush().unwrap();
+        let log = place.stopped().log;
+        assert!(log.len() == 3 && log[0].contains("the disk fails") && log[2].contains("the worker ended"), "{log:#?}");
     }
 }
