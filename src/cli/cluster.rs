@@ -14,6 +14,7 @@ use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::user_file;
+use ringfort_node::cluster::members::state_for_people;
 
 /// `ringfort members`.
 #[derive(Args, Debug)]
@@ -170,7 +171,11 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
     }
     let unreached = mark_unreached(&mut all);
     let machines = all.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
-    for figures in machines.filter_map(|machine| machine.get_mut("figures")) {
+    for machine in machines {
+        if let Some(Value::String(state)) = machine.get_mut("state") {
+            *state = state_for_people(state).to_owned();
+        }
+        let Some(figures) = machine.get_mut("figures") else { continue };
         for name in ["disk_free", "stored"] {
             if let Some(bytes) = figures.get(name).and_then(Value::as_u64) {
                 figures[name] = output::size(bytes).into();

@@ -8,6 +8,7 @@ use crate::output;
 use crate::output::Done;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::{release, time};
+use ringfort_node::cluster::members::state_for_people;
 use ringfort_node::diagnostics::status::{COMMIT, LINKED, TARGET};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::event::lasting;
@@ -87,7 +88,7 @@ fn table(machines: &Value, asked: Option<&Value>) -> Vec<Vec<String>> {
         let lasts = if machine.get("id") == asked { format!("for {age}") } else { format!("(noticed {age} ago)") };
         vec![
             word(machine, "/name"),
-            format!("{state} {lasts}{serving}"),
+            format!("{} {lasts}{serving}", state_for_people(&state)),
             dash(figure("/figures/requests_per_s").map(|rate| format!("{rate}/s"))),
             dash(figure("/figures/load").map(|load| format!("{load} %"))),
             dash(figure("/figures/disk_free").map(output::size)),
@@ -164,5 +165,12 @@ mod tests {
         let states = states("up");
         assert!(states[0].starts_with("up for "), "{states:?}");
         assert!(states[1].starts_with("up (noticed ") && states[1].ends_with(" ago)"), "{states:?}");
+    }
+
+    #[test]
+    fn a_machine_that_announced_its_stop_is_shown_as_stopped() {
+        for state in ["leaving", "gone"] {
+            assert!(states(state)[1].starts_with("stopped "), "{:?}", states(state));
+        }
     }
 }

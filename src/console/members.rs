@@ -19,7 +19,7 @@ use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_node::cluster::join::Invitation;
-use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView};
+use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView, state_for_people};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::members::MemberState;
 
@@ -219,7 +219,7 @@ pub fn state(member: &MemberView) -> Light {
         ("up", MemberState::Joining) => ("", "clock", "joining"),
         ("up", _) => ("ok", "ok", "up"),
         ("suspect", _) => ("warn", "warn", "not answering"),
-        ("leaving", _) => ("warn", "clock", "restarting"),
+        ("leaving", _) => ("warn", "clock", "stopped"),
         ("gone", _) => ("bad", "bad", "stopped"),
         _ => ("bad", "bad", "down"),
     };
@@ -231,9 +231,7 @@ pub fn state(member: &MemberView) -> Light {
 pub fn past_state<'s>(state: &'s &str) -> &'s str {
     match *state {
         "suspect" => "not answering",
-        "leaving" => "restarting",
-        "gone" => "stopped",
-        other => other,
+        other => state_for_people(other),
     }
 }
 

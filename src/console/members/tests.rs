@@ -164,3 +164,10 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
     let html = page(rows(3), choice("/members"));
     assert_eq!((html.matches(">for <time").count(), html.matches(">noticed <time").count()), (1, 2), "{html}");
 }
+
+#[test]
+fn a_machine_that_announced_its_stop_is_called_stopped() {
+    let stopped = MemberView { state: "leaving", ..member(2) };
+    assert_eq!((super::state(&stopped).word, super::past_state(&stopped.state)), ("stopped", "stopped"));
+    assert_eq!(super::state(&MemberView { part: MemberState::Leaving, ..member(2) }).word, "leaving");
+}

@@ -260,6 +260,16 @@ fn status_in_words(status: Status) -> &'static str {
     }
 }
 
+/// A `state` of the API as people read it. There `leaving` means that the machine announced its stop, but people take the word
+/// for a machine that is taken out of the cluster.
+#[must_use]
+pub fn state_for_people(state: &str) -> &str {
+    match state {
+        "leaving" | "gone" => "stopped",
+        other => other,
+    }
+}
+
 /// What another one says of it, as long as it is there: of one that is not it was true once.
 fn serving_of(seen: &PeerState) -> Serving {
     match seen.status {

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use askama::Template;
 use serde_json::Value;
 
+use crate::cluster::members::state_for_people;
 use crate::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::diagnostics::bundle::findings::Findings;
 use ringfort_base::time;
@@ -150,7 +151,11 @@ fn table(
     at: &str,
     columns: &[(&'static str, &str)],
 ) -> Table {
-    let row = |item: &Value| columns.iter().map(|(_, at)| text(item, at)).collect();
+    let cell = |item: &Value, at: &str| match (document, at) {
+        ("members", "/state") => state_for_people(&text(item, at)).to_owned(),
+        _ => text(item, at),
+    };
+    let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();
     let rows = list(documents, document, at).iter().map(row).collect();
     Table { id, title: title.to_owned(), head: columns.iter().map(|(head, _)| *head).collect(), rows }
 }
