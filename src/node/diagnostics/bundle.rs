@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 use zip::write::SimpleFileOptions;
-use zip::{CompressionMethod, ZipArchive, ZipWriter};
+use zip::{CompressionMethod, DateTime, ZipArchive, ZipWriter};
 
 use crate::access::Caller;
 use crate::diagnostics::bundle::documents::Documents;
@@ -350,7 +350,7 @@ fn pack(
             json!({ "format": 1, "made": time::rfc3339(now_ms), "by": me, "release": release::own(), "files": listed });
         let manifest = serde_json::to_vec_pretty(&manifest).map_err(|error| error.to_string())?;
         let there = files.iter().filter(|(_, bytes)| !bytes.is_empty());
-        let zip = zipped(there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])), &manifest)?;
+        let zip = zipped(there.map(|(view, bytes)| (view.path.as_str(), &bytes[..])), &manifest, now_ms)?;
         if zip.len() > max && halve_log(&mut documents).is_some() {
             continue;
         }
@@ -375,12 +375,43 @@ fn halve_log(documents: &mut Documents) -> Option<()> {
     Some(())
 }
 
-fn zipped<'f>(files: impl Iterator<Item = (&'f str, &'f [u8])>, manifest: &'f [u8]) -> Result<Vec<u8>, String> {
+/// In UTC, like every time in a bundle: ZIP names no time zone. None for a year that ZIP cannot hold.
+fn zip_date(wall_ms: u64) -> Option<DateTime> {
+    let text = time::rfc3339(wall_ms);
+    let part = |at: usize| text.get(at..at + 2)?.parse::<u8>().ok();
+    let year = text.get(..4)?.parse().ok()?;
+    DateTime::from_date_and_time(year, part(5)?, part(8)?, part(11)?, part(14)?, part(17)?).ok()
+}
+
+fn zipped<'f>(
+    files: impl Iterator<Item = (&'f str, &'f [u8])>,
+    manifest: &'f [u8],
+    now_ms: u64,
+) -> Result<Vec<u8>, String> {
     let mut zip = ZipWriter::new(Cursor::new(Vec::new()));
     let options = SimpleFileOptions::default().compression_method(CompressionMethod::Deflated).unix_permissions(0o600);
+    let options = options.last_modified_time(zip_date(now_ms).unwrap_or_default());
     for (path, bytes) in [("manifest.json", manifest)].into_iter().chain(files) {
         zip.start_file(path, options).map_err(|error| error.to_string())?;
         zip.write_all(bytes).map_err(|error| error.to_string())?;
     }
     zip.finish().map(Cursor::into_inner).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use zip::{DateTime, ZipArchive};
+
+    #[test]
+    fn files_are_dated_when_the_bundle_was_made_and_a_wrong_clock_still_gives_a_bundle() {
+        let dated = |now_ms: u64| {
+            let bytes = super::zipped(std::iter::once(("report.html", b"page".as_slice())), b"{}", now_ms).unwrap();
+            let mut zip = ZipArchive::new(Cursor::new(bytes)).unwrap();
+            zip.by_name("report.html").unwrap().last_modified()
+        };
+        assert_eq!(dated(1_795_188_990_123), Some(DateTime::from_date_and_time(2026, 11, 20, 15, 36, 30).unwrap()));
+        assert_eq!(dated(0), Some(DateTime::default()));
+    }
 }
