@@ -75,6 +75,7 @@ use ringfort_store::roots::Roots;
 mod copies;
 mod first;
 mod life;
+mod unused;
 
 /// How long a start waits for a data directory that another process holds: one that was killed lets go of it only when
 /// its last disk write has ended.
@@ -124,10 +125,10 @@ pub enum NodeOpenError {
     Join(#[from] JoinError),
     /// The token is of another cluster.
     #[error(
-        "this directory is of cluster {0}, and the join token of another one; nothing was changed; start the machine with \
-         an empty --data to have it join, or without --join to go on"
+        "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
+         {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
     )]
-    OtherCluster(ClusterId),
+    OtherCluster { cluster: ClusterId, holds: &'static str },
     /// Another machine has its number.
     #[error(
         "node {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
@@ -146,10 +147,10 @@ pub enum NodeOpenError {
     Outgrown(NodeId),
     /// It is one of several and cannot be spoken with.
     #[error(
-        "this node is one of a cluster and must be reached by the others, but {0}; nothing was started; choose another \
+        "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
          address with --peer-listen"
     )]
-    Deaf(String),
+    Deaf { why: String, may_pass: bool },
     /// It cannot listen to others.
     #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
     PeerListen { address: SocketAddr, source: std::io::Error },
@@ -201,9 +202,9 @@ impl NodeOpenError {
             )
             | Self::Double { .. }
             | Self::Outgrown(_) => Exit::BadData,
-            Self::OtherCluster(_) | Self::Deaf(_) => Exit::Config,
+            Self::OtherCluster { .. } | Self::Deaf { may_pass: false, .. } => Exit::Config,
             Self::Join(JoinError::Refused(_)) => Exit::Denied,
-            Self::Join(_) => Exit::Unavailable,
+            Self::Join(_) | Self::Deaf { .. } => Exit::Unavailable,
             Self::DataDir(DataDirError::Io { .. })
             | Self::Identity(_)
             | Self::Control(_)
@@ -238,6 +239,7 @@ pub struct OpenNode {
 /// [`NodeOpenError`].
 pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Result<OpenNode, NodeOpenError> {
     let dir = hold(&options.data).await?;
+    unused::finish(&dir)?;
     let identity_dir = dir.sub("identity");
     let mut others = BTreeSet::new();
     // Whoever has the identity of another machine would speak under its name: so before anybody is heard or called, and before
@@ -403,7 +405,7 @@ async fn arrive(options: &NodeOptions, dir: &DataDir, identity_dir: &Path) -> Re
     let advertised = advertised(&reached);
     let (identity, neighbours) = match (known, &options.join) {
         (Some(identity), Some(token)) if token.authority != Authority::read(identity_dir)?.sha256 => {
-            return Err(NodeOpenError::OtherCluster(identity.cluster));
+            unused::join_instead(dir, &identity, token, &applicant(options, &advertised)).await?
         }
         // It was let in, and ended before the cluster's state came: perhaps nobody reached it where it said that it is.
         (Some(identity), Some(token)) if identity.joined && !identity.born => {
@@ -469,10 +471,12 @@ fn refuse_to_be_deaf(options: &NodeOptions, way: &Way, state: &control::State) -
     if way.peers.is_some() || !others {
         return Ok(());
     }
-    Err(NodeOpenError::Deaf(match options.peer_listen {
+    let why = match options.peer_listen {
         Some(address) => format!("{address} is taken, or not an address of this machine"),
         None => "peer_listen is `none`".to_owned(),
-    }))
+    };
+    // An address may come late after a boot, and systemd does not start again after a wrong configuration.
+    Err(NodeOpenError::Deaf { why, may_pass: options.peer_listen.is_some() })
 }
 
 fn said(options: &NodeOptions, reached: Reached, addresses: Vec<String>) -> Declaration {

@@ -25,14 +25,14 @@ async fn invite(node: &Node) -> String {
 }
 
 /// Starts it, and waits for its end: with this code, and these words in its log.
-async fn ends(dir: &Path, name: &str, peers: &str, join: &[&str], said: &str) {
+async fn ends(dir: &Path, name: &str, peers: &str, join: &[&str], code: i32, said: &str) {
     let mut node = Node::spawn_saying(&dir.join(name), &[], &[], &words(name, peers, join));
     let status = tokio::task::spawn_blocking(move || {
         let status = node.wait();
         (status, node.log())
     });
     let (status, log) = status.await.unwrap();
-    assert_eq!(status.code(), Some(78), "{log}");
+    assert_eq!(status.code(), Some(code), "{log}");
     assert!(log.contains(said), "{log}");
 }
 
@@ -46,8 +46,8 @@ async fn a_node_of_several_that_nobody_would_reach_does_not_start() {
     // The cluster began with it; so it never joined.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    ends(dir.path(), "n1", &address, &[], "is taken, or not an address of this machine").await;
-    ends(dir.path(), "n1", "none", &[], "peer_listen is `none`").await;
+    ends(dir.path(), "n1", &address, &[], 69, "is taken, or not an address of this machine").await;
+    ends(dir.path(), "n1", "none", &[], 78, "peer_listen is `none`").await;
     drop(taken);
     let _first = start(dir.path(), "n1", &address, &[]).await;
     eventually("they are together again", async || {
@@ -66,7 +66,7 @@ async fn a_machine_with_data_of_its_own_is_not_joined_to_another_cluster_unasked
     assert_eq!(call(&other.owner(), "PUT", "/v1/buckets/b", &[], "{}").await.status, 201);
     assert_eq!(call(&other.owner(), "PUT", "/v1/kv/b/k", &[], "kept").await.status, 200);
     other.stop();
-    ends(dir.path(), "other", "127.0.0.1:0", &["--join", &token], "and the join token of another one").await;
+    ends(dir.path(), "other", "127.0.0.1:0", &["--join", &token], 78, "and the join token of another one").await;
     let other = start(dir.path(), "other", "127.0.0.1:0", &[]).await;
     assert_eq!(call(&other.owner(), "GET", "/v1/kv/b/k", &[], "").await.text(), "kept");
     // The token is as good as it was.

@@ -50,6 +50,7 @@ mod handoff;
 mod idempotency;
 mod inside;
 mod instructions;
+mod joins_unused;
 mod links;
 mod lists;
 mod load;

@@ -37,7 +37,7 @@ const KNOCK_REST: Duration = Duration::from_millis(500);
 /// How long a node that has just begun is given to say where it is.
 const SEEDS_PATIENCE: Duration = Duration::from_secs(3);
 /// Kept until the node is in: after a lost answer it is known again by it.
-const NONCE_FILE: &str = "knock";
+pub(crate) const NONCE_FILE: &str = "knock";
 
 /// Why a machine does not come in.
 #[derive(Debug, thiserror::Error)]

@@ -21,7 +21,7 @@ pub(super) async fn others_there(
 ) -> Result<BTreeSet<NodeId>, NodeOpenError> {
     let Some(token) = token else { return Ok(BTreeSet::new()) };
     if token.authority != Authority::read(identity_dir)?.sha256 {
-        // It is refused later on.
+        // `unused` decides on it.
         return Ok(BTreeSet::new());
     }
     let there = join::identify_nodes(token).await;
