@@ -135,7 +135,20 @@ impl Config {
         config.check_pair("tls_cert", "tls_key")?;
         config.check_pair("tls_key", "tls_cert")?;
         config.check_pair("mail_server", "mail_to")?;
+        config.check_backup_dir()?;
         Ok(config)
+    }
+
+    /// The unit has `PrivateTmp`. The service is known by its data directory, so that `config check` says the same.
+    fn check_backup_dir(&self) -> Result<(), ConfigError> {
+        let is_private = ["/tmp", "/var/tmp"].iter().any(|tmp| Path::new(self.value("backup_dir")).starts_with(tmp));
+        if !is_private || self.data() != Path::new(INSTALLED_DATA) {
+            return Ok(());
+        }
+        let place = self.values.get("backup_dir").map_or_else(String::new, |(_, source)| source.to_string());
+        let reason = "`backup_dir`: the service has a /tmp and a /var/tmp of its own, which systemd deletes at each stop; \
+                      choose another directory, such as /var/backups/ringfort";
+        Err(ConfigError { place, reason: reason.to_owned() })
     }
 
     /// Either key is worth nothing without the other.
@@ -505,6 +518,16 @@ mod tests {
             let error = read(bad).unwrap_err();
             assert!(error.starts_with("/r.toml:"), "{bad}: {error}");
         }
+    }
+
+    #[test]
+    fn the_service_keeps_no_backups_where_systemd_deletes_them() {
+        for dir in ["/tmp", "/var/tmp/backups"] {
+            let error = read(&format!("backup_dir = '{dir}'")).unwrap_err();
+            assert!(error.starts_with("/r.toml:1: `backup_dir`: the service has a /tmp"), "{error}");
+        }
+        read("backup_dir = '/tmpfiles'").unwrap();
+        read("backup_dir = '/tmp/backups'\ndata = '/tmp/data'").unwrap();
     }
 
     #[test]
