@@ -1,12 +1,20 @@
 //! The file of this program: to start it once more, and whether it is still there.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// What the kernel has of a program that runs, also where its file is gone.
 const OWN: &str = "/proc/self/exe";
 /// Behind the path of a file that was removed or replaced (proc(5)).
 const GONE: &str = " (deleted)";
+/// Where the Debian package puts the program.
+pub const PACKAGED: &str = "/usr/bin/ringfort";
+
+/// Whether the Debian package is installed on this machine, whichever program asks.
+#[must_use]
+pub fn is_packaged() -> bool {
+    [PACKAGED, "/usr/lib/systemd/system/ringfort.service"].iter().all(|path| Path::new(path).exists())
+}
 
 /// Where to start this program from: what runs already goes on as what it is, also where its file was removed or replaced
 /// meanwhile. Without `/proc`, as in an empty root, the path that it was started by.

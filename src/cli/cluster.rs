@@ -80,6 +80,9 @@ pub struct InviteArguments {
     /// Write the token to this new file, for `--join @FILE`, instead of printing the line
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
+    /// With --save: do nothing if the file has a token already
+    #[arg(long, requires = "save")]
+    if_missing: bool,
 }
 
 /// `ringfort leave`.
@@ -397,6 +400,10 @@ pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool)
     if let Some(command) = &arguments.command {
         return command.run(client, as_json).await;
     }
+    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|about| about.len() > 0);
+    if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
+        return Ok(());
+    }
     let made = client.tell(Method::POST, "/v1/invites", &json!({ "ttl": arguments.ttl })).await?;
     let Some(path) = &arguments.save else {
         show_invite(made, as_json);
@@ -421,6 +428,9 @@ fn show_invite(mut made: Value, as_json: bool) {
         "run this command on the new machine; it lets in one machine, until {}, and is shown once",
         cell(&made, "/expires_at")
     ));
+    if cell(&made, "/command").contains("ringfort install") {
+        output::note("run it as root; it begins with `ringfort` for the Debian package, `./ringfort` for a download");
+    }
     if let Some(id) = made.get("id") {
         output::note(format_args!("keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"));
     }

@@ -83,6 +83,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
             Ok(())
         }
         Command::Paths(options) => place::paths(options, as_json),
+        Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Arguments::without_help(), "ringfort", &mut script);

@@ -1,5 +1,5 @@
 //! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away again. Whatever was made is
-//! listed in [`LIST`], so that nothing of somebody else's is removed.
+//! listed in [`LIST`], so that nothing of somebody else's is removed. With the Debian package, see [`package`].
 
 use std::fs;
 use std::io;
@@ -21,6 +21,7 @@ use ringfort_config as config;
 use ringfort_config::Config;
 
 mod data;
+mod package;
 mod uninstall;
 
 pub use uninstall::{UninstallArguments, uninstall};
@@ -39,7 +40,7 @@ const SHELLS: [(clap_complete::Shell, &str); 3] = [
 const MANUAL: &str = "/usr/local/share/man/man1/ringfort.1";
 
 /// Options of `ringfort install`.
-#[derive(Args, Debug)]
+#[derive(Args, Debug, Default)]
 pub struct InstallArguments {
     /// Address for devices and programs; may be repeated [default: https://0.0.0.0:7480]
     #[arg(long, value_name = "URL")]
@@ -72,24 +73,39 @@ struct Piece {
 pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     let place = RunArguments { join: options.join.clone(), ..RunArguments::default() };
     let join = place.join_token()?;
-    let pieces = pieces(options)?;
+    let is_packaged = program::is_packaged();
+    if is_packaged {
+        package::announce();
+    }
+    let pieces = if is_packaged { package::pieces(options) } else { pieces(options) }?;
     if options.dry_run {
-        let steps = ["useradd --system ringfort", "systemctl enable ringfort", "systemctl restart ringfort"];
-        pieces.iter().map(|piece| piece.path).chain([LIST, config::INSTALLED_DATA]).chain(steps).for_each(output::line);
+        let own: &[&str] = if is_packaged { &[] } else { &[LIST, "useradd --system ringfort"] };
+        let steps = [config::INSTALLED_DATA, "systemctl enable ringfort", "systemctl restart ringfort"];
+        pieces.iter().map(|piece| piece.path).chain(own.iter().copied()).chain(steps).for_each(output::line);
         return Ok(());
     }
     check_machine()?;
     add_user()?;
-    let has_changed = write_all(&pieces)?;
+    let configured = fs::read(config::DEFAULT_FILE).ok();
+    let has_changed = if is_packaged { write_each(&pieces, &mut Vec::new()) } else { write_all(&pieces) }?;
     let data = Path::new(config::INSTALLED_DATA);
+    let since = data::in_cluster_since(data);
     data::prepare(data, join.map(|token| token.reveal()).as_deref(), owner())
         .map_err(|error| Failure::io(data.display(), &error))?;
     systemctl(&["daemon-reload"])?;
     systemctl(&["enable", "--quiet", "ringfort"])?;
     let is_active = systemctl(&["is-active", "--quiet", "ringfort"]).is_ok();
-    if has_changed || !is_active {
+    if has_changed || !is_active || options.join.is_some() {
         output::note("starting Ringfort ...");
-        systemctl(&["restart", "ringfort"]).map_err(explain)?;
+        if let Err(failure) = systemctl(&["restart", "ringfort"]) {
+            let said = last_lines();
+            // A node with a cluster of its own removes a token that did not let it in.
+            let is_dropped = options.join.is_some() && !data.join(config::JOIN_FILE).exists();
+            if is_dropped && data::in_cluster_since(data) == since {
+                return Err(go_on_as_before(configured, &said));
+            }
+            return Err(Failure::new(failure.exit, format!("Ringfort is installed, and does not start:\n{said}")));
+        }
     }
     if options.join.is_some() {
         output::line("This machine joined the cluster that invited it.");
@@ -130,15 +146,16 @@ fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
 /// Ports below 1024 need a right that the service has otherwise not.
 fn unit(listen: &[String]) -> String {
     let unit = include_str!("../../installer/ringfort.service");
-    let is_low = |url: &String| {
-        let port = url.rsplit(':').next().and_then(|port| port.trim_end_matches('/').parse::<u16>().ok());
-        port.is_none_or(|port| port < 1024)
-    };
-    if listen.iter().any(is_low) {
+    if listen.iter().any(|url| is_low(url)) {
         let bounds = "CapabilityBoundingSet=CAP_NET_BIND_SERVICE\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n";
         return unit.replace("CapabilityBoundingSet=\n", bounds).replace("PrivateUsers=yes\n", "");
     }
     unit.to_owned()
+}
+
+fn is_low(url: &str) -> bool {
+    let port = url.rsplit(':').next().and_then(|port| port.trim_end_matches('/').parse::<u16>().ok());
+    port.is_none_or(|port| port < 1024)
 }
 
 /// As text for the file, checked as it will be read.
@@ -160,7 +177,7 @@ fn completions(shell: clap_complete::Shell) -> Vec<u8> {
 }
 
 /// One page with all commands.
-fn manual() -> Result<Vec<u8>, Failure> {
+pub(crate) fn manual() -> Result<Vec<u8>, Failure> {
     let mut page = Vec::new();
     let rendered = clap_mangen::Man::new(Arguments::without_help()).render(&mut page);
     rendered.map_err(|error| Failure::io("the manual page", &error))?;
@@ -200,16 +217,20 @@ fn owner() -> Option<(u32, u32)> {
 fn write_all(pieces: &[Piece]) -> Result<bool, Failure> {
     let listed = fs::read_to_string(LIST).unwrap_or_default();
     let mut made: Vec<PathBuf> = listed.lines().map(PathBuf::from).collect();
-    let mut has_changed = false;
-    for piece in pieces {
-        let path = Path::new(piece.path);
-        has_changed |= write(path, piece, &mut made).map_err(|error| Failure::io(piece.path, &error))?;
-    }
+    let has_changed = write_each(pieces, &mut made)?;
     let list = Piece { path: LIST, mode: 0o644, bytes: Vec::new() };
     note(Path::new(LIST), &mut made);
     let lines: String = made.iter().map(|path| format!("{}\n", path.display())).collect();
     write(Path::new(LIST), &Piece { bytes: lines.into_bytes(), ..list }, &mut made)
         .map_err(|error| Failure::io(LIST, &error))?;
+    Ok(has_changed)
+}
+
+fn write_each(pieces: &[Piece], made: &mut Vec<PathBuf>) -> Result<bool, Failure> {
+    let mut has_changed = false;
+    for piece in pieces {
+        has_changed |= write(Path::new(piece.path), piece, made).map_err(|error| Failure::io(piece.path, &error))?;
+    }
     Ok(has_changed)
 }
 
@@ -254,12 +275,19 @@ fn call(program: &str, words: &[&str]) -> Result<(), Failure> {
     Err(Failure::new(Exit::Io, format!("`{program} {}` failed: {}", words.join(" "), said.trim())))
 }
 
-/// With the last lines of the service, which say why.
-fn explain(failure: Failure) -> Failure {
-    let words = ["--unit", "ringfort", "--lines", "5", "--output", "cat", "--quiet"];
+/// The last lines of the service, which say why it ended. Those of the unit would be systemd's own.
+fn last_lines() -> String {
+    let words = ["--identifier", "ringfort", "--lines", "5", "--output", "cat", "--quiet"];
     let lines = Command::new("journalctl").args(words).output().map(|output| output.stdout).unwrap_or_default();
-    let said = String::from_utf8_lossy(&lines);
-    Failure::new(failure.exit, format!("Ringfort is installed, and does not start:\n{}", said.trim()))
+    String::from_utf8_lossy(&lines).trim().to_owned()
+}
+
+/// A machine that served before a join failed must serve after it, with the configuration that it had.
+fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
+    let before = configured.map(|bytes| Piece { path: config::DEFAULT_FILE, mode: 0o644, bytes });
+    let started = write_each(before.as_slice(), &mut Vec::new()).and_then(|_| systemctl(&["restart", "ringfort"]));
+    let now = started.map_or_else(|failure| failure.message, |()| "Ringfort runs as it did before.".to_owned());
+    Failure::new(Exit::Unavailable, format!("this machine did not join:\n{said}\n{now}"))
 }
 
 /// Where to go on: in a browser.

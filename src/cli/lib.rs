@@ -110,7 +110,10 @@ impl Global {
 
 /// Commands by purpose. Help shows them so.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run", &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "version"]),
+    (
+        "Run",
+        &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "manual", "version"],
+    ),
     (
         "Look",
         &[
@@ -284,6 +287,8 @@ pub enum Command {
         /// bash, zsh, fish, elvish or powershell
         shell: clap_complete::Shell,
     },
+    /// Print the manual page, for `man -l -`
+    Manual,
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::Path;
+use std::time::SystemTime;
 use std::{fs, io};
 
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Uid, chownat, fstat, openat};
@@ -39,11 +40,19 @@ pub(super) fn keep(data: &Path, configuration: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// When the node got the certificate of its cluster. It changes with a join, and needs no file of the service to be opened.
+pub(super) fn in_cluster_since(data: &Path) -> Option<SystemTime> {
+    data.join("identity/ca.pem").symlink_metadata().and_then(|about| about.modified()).ok()
+}
+
 fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let _none = fs::remove_file(file);
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(file)?;
-    file.write_all(bytes)?;
-    file.sync_all()
+    // Half a token would keep the service from starting.
+    let new = file.with_extension("new");
+    let _none = fs::remove_file(&new);
+    let mut written = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    written.write_all(bytes)?;
+    written.sync_all()?;
+    fs::rename(new, file)
 }
 
 /// Changes the owner of an entry and of all below it. Works on descriptors, because a path can change its meaning.

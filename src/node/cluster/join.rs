@@ -15,7 +15,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
 use ringfort_base::listen::Listen;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, listen, release, rng, time};
+use ringfort_base::{checksum, codec, listen, program, release, rng, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::guest;
 use ringfort_proto::access::audit::{By, Via};
@@ -258,7 +258,7 @@ pub struct Invitation {
 }
 
 /// The line for a new machine that is to listen there, and who reaches it then.
-fn line(token: &str, listen: &[Listen]) -> (String, String) {
+fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
     let words: String = match listen {
         [one] if one.to_string() == listen::EVERYWHERE => String::new(),
         some => some.iter().map(|url| format!(" --listen {url}")).collect(),
@@ -273,8 +273,9 @@ fn line(token: &str, listen: &[Listen]) -> (String, String) {
     } else {
         format!("devices and browsers reach the new machine at TCP {}", ports.join(", "))
     };
-    // Several on one machine are no services. A new machine has the downloaded program only.
-    let command = if listen.is_empty() { "ringfort run" } else { "./ringfort install" };
+    // Several on one machine are no services. A new machine gets its program as this one did: by package or download.
+    let install = if is_packaged { "ringfort install" } else { "./ringfort install" };
+    let command = if listen.is_empty() { "ringfort run" } else { install };
     (format!("{command} --join {token}{words}"), devices)
 }
 
@@ -330,7 +331,7 @@ impl Node {
         let id = self.invites().add(caller, invite).await?;
         let authority = self.authority().sha256;
         let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
-        let (command, devices) = line(&token, &listen::everywhere(self.listens()));
+        let (command, devices) = line(&token, &listen::everywhere(self.listens()), program::is_packaged());
         Ok(Invitation { id, token, expires_ms, seeds, command, devices })
     }
 }
@@ -345,7 +346,9 @@ mod tests {
 
     #[test]
     fn a_new_machine_serves_devices_as_the_one_that_invites() {
-        let of = |url: &str| line("TOKEN", &listen::everywhere(&[url.to_owned()]));
+        let of = |url: &str| line("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
+        let packaged = line("TOKEN", &listen::everywhere(&[listen::EVERYWHERE.to_owned()]), true);
+        assert_eq!(packaged.0, "ringfort install --join TOKEN");
         let (command, devices) = of("https://10.0.0.5:443");
         assert_eq!(command, "./ringfort install --join TOKEN --listen https://0.0.0.0:443");
         assert_eq!(of("https://10.0.0.5:7480").0, "./ringfort install --join TOKEN");
