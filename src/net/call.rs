@@ -10,7 +10,6 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::{Request, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -77,7 +76,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// For people. The program got no request.
-    pub async fn connect(&self, authorities: &[u8]) -> Result<Box<dyn Stream>, String> {
+    pub async fn connect(&self, authorities: Vec<CertificateDer<'static>>) -> Result<Box<dyn Stream>, String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", self.host, self.port);
         let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
         addresses.retain(|address| self.may_lead_to(address));
@@ -90,7 +89,7 @@ impl Endpoint {
             return Ok(Box::new(stream));
         }
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
+        roots.add_parsable_certificates(authorities);
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
         let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
@@ -153,7 +152,7 @@ mod tests {
                 stream.read_u8().await.unwrap();
                 stream.write_all(format!("HTTP/1.0 200 OK\r\n{length}\r\nfine").as_bytes()).await.unwrap();
             };
-            let (answer, ()) = tokio::join!(endpoint.post(endpoint.connect(&[]).await.unwrap(), &[]), program);
+            let (answer, ()) = tokio::join!(endpoint.post(endpoint.connect(Vec::new()).await.unwrap(), &[]), program);
             assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
         }
     }

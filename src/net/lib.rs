@@ -6,6 +6,7 @@ pub mod interfaces;
 mod neighbours;
 pub mod peer;
 pub mod resolve;
+pub mod roots;
 mod routes;
 mod task;
 pub mod tls;

@@ -11,9 +11,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::NodeError;
 use crate::tasks::TaskService;
-use crate::update::download;
 use crate::worker;
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
+use ringfort_net::roots;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::schedule::tick_text;
@@ -148,9 +148,10 @@ impl TaskService {
     async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
         let connect = async {
             let endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
-            let authorities = endpoint.is_tls.then(|| download::authorities(None)).transpose();
-            let authorities = authorities.map_err(|_missing| "this machine has no list of certificate authorities")?;
-            let stream = endpoint.connect(&authorities.unwrap_or_default()).await?;
+            let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
+            let authorities =
+                if endpoint.is_tls { load().await.map_err(|error| error.to_string())?? } else { Vec::new() };
+            let stream = endpoint.connect(authorities).await?;
             // This node may have stood still since it got the try.
             self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))

@@ -11,9 +11,9 @@ use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 
 use super::MailOptions;
-use crate::update::download;
 use crate::worker;
 use ringfort_net::resolve;
+use ringfort_net::roots;
 
 /// For each answer before the mail itself. Giving up there is safe, and alarms wait behind a relay that stalls.
 pub(super) const COMMAND_PATIENCE: Duration = Duration::from_secs(30);
@@ -102,16 +102,20 @@ fn connect(
     is_wrapped: bool,
     patience: Duration,
 ) -> Result<SmtpConnection, String> {
-    let roots = Certificate::from_pem(&download::authorities(options.authorities.as_deref())?).map_err(words)?;
-    let tls =
-        TlsParameters::builder(host.to_owned()).certificate_store(CertificateStore::None).add_root_certificate(roots);
-    let (tls, me) = (tls.build_rustls().map_err(words)?, ClientId::default());
-    let mut connection =
-        SmtpConnection::connect(address, Some(patience), &me, is_wrapped.then_some(&tls), None).map_err(said)?;
+    let tls = || {
+        let roots = roots::load(options.authorities.as_deref());
+        let mut tls = TlsParameters::builder(host.to_owned()).certificate_store(CertificateStore::None);
+        for root in roots.map_err(|error| format!("{error}; name a file of them in `mail_ca`"))? {
+            tls = tls.add_root_certificate(Certificate::from_der(root.to_vec()).map_err(words)?);
+        }
+        tls.build_rustls().map_err(words)
+    };
+    let (wrapped, me) = (is_wrapped.then(tls).transpose()?, ClientId::default());
+    let mut connection = SmtpConnection::connect(address, Some(patience), &me, wrapped.as_ref(), None).map_err(said)?;
     // On loopback nobody listens on the way.
     let may_be_plain = address.ip().is_loopback() && options.user.is_empty();
     if !is_wrapped && (connection.can_starttls() || !may_be_plain) {
-        connection.starttls(&tls, &me).map_err(said)?;
+        connection.starttls(&tls()?, &me).map_err(said)?;
     }
     Ok(connection)
 }
