@@ -47,6 +47,10 @@ use reload::{Live, SetLog};
 /// How long a stop waits for its entry: a disk that hangs must not keep a machine up.
 const TIMELINE_STOP: Duration = Duration::from_secs(2);
 
+/// How long a stopped worker waits for its blocking threads. The store is closed by then; one that is left waits for a mail
+/// relay or a vendor's server, which may take an hour.
+const THREADS_END: Duration = Duration::from_secs(2);
+
 /// Runs the command line and returns the status to end with.
 #[must_use]
 pub fn main() -> u8 {
@@ -172,8 +176,8 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(place, config, &logs, panics));
+    runtime.shutdown_timeout(THREADS_END);
     // Behind all that the end of the runtime says.
-    drop(runtime);
     logs.close();
     served.map(Exit::code)
 }
