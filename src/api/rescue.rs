@@ -54,6 +54,7 @@ static RESCUE_ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", "/readyz", Need::Nothing, "It takes no requests: always 503", || get(readyz)),
     Route::new("GET", "/v1/rescue", Need::Observe, "Everything in one view", || get(overview)),
     Route::new("POST", "/v1/rescue/again", Need::Operate, "Try a worker now", || post(again)),
+    Route::new("POST", "/v1/rescue/back", Need::Admin, "Go back to the previous release", || post(back)),
     Route::new("GET", "/v1/crashes", Need::Observe, "Crash reports that this machine keeps", || get(crashes)),
     Route::new("GET", "/v1/crashes/{id}", Need::Observe, "One of them", || get(crash)),
     Route::new("POST", "/v1/debug/bundle", Need::Observe, "Put all that this machine tells into one file", || {
@@ -84,6 +85,11 @@ async fn overview(State(rescue): State<Rescue>) -> Result<Json<Overview>, Proble
 
 async fn again(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
     rescue.start_again().await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
+    rescue.go_back().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

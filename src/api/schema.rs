@@ -44,9 +44,11 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),
         "name" => (of("name"), "The name", "alice"),
         "id" => (of("text"), "The number or the name", "7"),
-        "order" => {
-            (of("\"fetch\" | \"pause\" | \"resume\" | \"rollback\" | \"finish\""), "What is to become of it", "pause")
-        }
+        "order" => (
+            of("\"fetch\" | \"pause\" | \"resume\" | \"cancel\" | \"rollback\" | \"finish\" | \"raise\""),
+            "What is to become of it",
+            "pause",
+        ),
         _ => (of("text"), "", ""),
     };
     json!({ "name": parameter, "in": "path", "required": true, "description": text, "schema": schema, "example": example })

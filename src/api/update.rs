@@ -17,6 +17,7 @@ use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::update::Order;
+use ringfort_node::update::download::Channel;
 use ringfort_node::update::view::UpdateView;
 use ringfort_proto::access::scope::Need;
 
@@ -51,12 +52,16 @@ pub(crate) static ROUTES: Routes = Routes {
                 || routing::post(order),
             ),
             || {
-                describe::plain(vec![
-                    (200, "How the update stands now", Content::Json("Update")),
-                    (404, "There is no such order", Content::Problem),
-                    (409, "It does not fit how the update stands", Content::Problem),
-                    (422, "The vendor is not reached, or its release is not taken", Content::Problem),
-                ])
+                let text = "For `fetch`: take a pre-release too";
+                Described {
+                    parameters: vec![describe::query("pre_releases", text, json!({ "type": "boolean" }), false)],
+                    ..describe::plain(vec![
+                        (200, "How the update stands now", Content::Json("Update")),
+                        (404, "There is no such order", Content::Problem),
+                        (409, "It does not fit how the update stands", Content::Problem),
+                        (422, "The vendor is not reached, or its release is not taken", Content::Problem),
+                    ])
+                }
             },
         )
         .without_body(),
@@ -89,10 +94,13 @@ pub async fn order(
 ) -> Result<Json<UpdateView>, Problem> {
     let name = path::segment(uri.path(), 2)?;
     if name == "fetch" {
-        let offered = node.fetch_release(&caller, false).await?;
+        let asked = Query::parse(&uri, &["pre_releases"])?.text("pre_releases")?.is_some_and(|asked| asked != "false");
+        let channel = if asked { Channel::PreReleases } else { Channel::Stable };
+        let offered = node.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.update_view())));
     }
-    let known = "an update takes the orders fetch, pause, resume, rollback and finish; nothing was changed";
+    let known =
+        "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
     let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", known))?;
     Ok(Json(node.order_update(&caller, order).await?))
 }
@@ -110,7 +118,8 @@ fn describe_release() -> Described {
 }
 
 const SCHEMAS: &str = r#"
-Update = { release: text, formats: text, asks_vendor: flag, update: { release: text, before: text, begun: time,
+Update = { release: text, formats: text, level: count, way_back: text | null, asks_vendor: flag,
+    update: { release: text, before: text, begun: time, is_rollback: flag, is_preview: flag,
     state: "waiting" | "going" | "stopped" | "complete" | "finished", waits_for: text | null, seconds_left: count, machines: [{ id: count,
     name: text, release: text, state: "preparing" | "ready" | "restarting" | "updated" | "failed",
     away_ms: count | null, failed_requests: count | null, reason: text | null }] } | null }

@@ -1,5 +1,6 @@
 //! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It starts again
-//! when another release takes over. It also runs the probation, so a new release never judges itself.
+//! when another release takes over. It also runs the probation, so a new release never judges itself, and it
+//! starts the previous release when the new one keeps dying as a whole.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,6 +14,7 @@ use tokio::process::{Child, Command};
 
 use ringfort_base::exit::Exit;
 use ringfort_base::release;
+use ringfort_base::time;
 use ringfort_cli::client::{Client, Target};
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
@@ -23,11 +25,16 @@ use ringfort_node::diagnostics::supervisor;
 use ringfort_node::diagnostics::supervisor::Signals;
 use ringfort_node::diagnostics::supervisor::service::Beat;
 use ringfort_node::update::keeper::INSTALLED;
+use ringfort_proto::control::update::CRASH_LOOP;
+use ringfort_proto::diagnostics::rescue::{Lives, Next};
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{Choice, Slots, Trial};
 use ringfort_store::{data_dir, slots};
 
+mod output;
 mod probation;
+
+use output::Output;
 
 /// Tells a supervisor that this process started it, and judges it.
 pub const LAUNCHED_BY: &str = "RINGFORT_LAUNCHED_BY";
@@ -54,6 +61,8 @@ struct Launcher {
     signals: Signals,
     /// A release whose program the system does not start.
     unusable: Option<String>,
+    /// How the starts of a release ended that had passed its test.
+    lives: Lives,
 }
 
 /// Refuses another user's data directory. This comes before [`run`], which starts programs from there.
@@ -82,6 +91,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         pair: Pair::new(),
         signals: Signals::new()?,
         unusable: None,
+        lives: Lives::default(),
     };
     loop {
         let end = match launcher.choose() {
@@ -147,11 +157,15 @@ impl Launcher {
         // The watchdog of systemd listens to the new supervisor, and while that is on probation to this process too.
         command.env(LAUNCHED_BY, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
         let mut beat = trial.and_then(|_trial| Beat::begin());
-        let mut child = match command.spawn() {
+        let (mut output, began) = (Output::of(&mut command), time::mono());
+        let started = command.spawn();
+        // It holds the writing end of the pipe.
+        drop(command);
+        let mut child = match started {
             Ok(child) => child,
             Err(error) => {
                 self.unusable = Some(release.to_owned());
-                return Ok(self.fall_back(&format!("its program cannot be started: {error}")));
+                return Ok(self.give_up(&format!("its program cannot be started: {error}")));
             }
         };
         let client = self.client.clone();
@@ -161,12 +175,18 @@ impl Launcher {
             tokio::select! {
                 biased;
                 status = child.wait() => {
-                    let (status, code) = status.map(|status| (status, code_of(status)))?;
-                    return Ok(match is_judged {
-                        false => self.fall_back(&format!("it ended by itself ({status})")),
-                        true if code == Exit::Switched.code() => End::Next,
-                        true => End::Over(code),
-                    });
+                    let (status, lived) = (status?, began.elapsed());
+                    output.end().await;
+                    if is_judged && !supervisor::is_crash(status) {
+                        let code = code_of(status);
+                        self.lives = Lives::default();
+                        return Ok(if code == Exit::Switched.code() { End::Next } else { End::Over(code) });
+                    }
+                    let reason = output.report(&self.data, release, status, lived);
+                    if !is_judged {
+                        return Ok(self.give_up(&format!("it ended by itself ({reason})")));
+                    }
+                    return Ok(self.after_crash(status, lived, &reason).await);
                 }
                 signal = self.signals.next() => {
                     send(&child, signal);
@@ -175,7 +195,9 @@ impl Launcher {
                         if !is_judged {
                             self.decide(|slots| slots.trial.iter_mut().for_each(|trial| trial.starts -= 1)).await;
                         }
-                        return Ok(End::Over(code_of(child.wait().await?)));
+                        let code = code_of(child.wait().await?);
+                        output.end().await;
+                        return Ok(End::Over(code));
                     }
                 }
                 verdict = &mut judging, if !is_judged => {
@@ -183,7 +205,7 @@ impl Launcher {
                     drop(beat.take());
                     if let Err(reason) = verdict {
                         stop(&mut child).await;
-                        return Ok(self.fall_back(&reason));
+                        return Ok(self.give_up(&reason));
                     }
                     tracing::info!("the new release has proved itself");
                     self.decide(Slots::approve).await;
@@ -192,8 +214,19 @@ impl Launcher {
         }
     }
 
-    /// The release before it starts next.
-    fn fall_back(&self, reason: &str) -> End {
+    /// Starts a release again that died with its supervisor. After a crash loop the previous one starts, if it may.
+    async fn after_crash(&mut self, status: ExitStatus, lived: Duration, reason: &str) -> End {
+        tracing::error!(reason, "the release ended together with its supervisor");
+        match self.lives.ended(lived, time::wall_ms()) {
+            Next::Again(pause) => tokio::time::sleep(pause).await,
+            Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => self.lives = Lives::default(),
+            Next::Rescue => return End::Over(code_of(status)),
+        }
+        End::Next
+    }
+
+    /// The release on probation has failed: the one before it starts next.
+    fn give_up(&self, reason: &str) -> End {
         tracing::error!(reason, "the release is given up; the one before it starts again");
         let mut slots = Slots::read(&self.data);
         slots.give_up(reason);

@@ -2,17 +2,25 @@
 //! a release that cannot read them.
 
 use ringfort_base::exit::Exit;
+use ringfort_base::release;
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
 use ringfort_control::recover;
-use ringfort_store::identity;
+use ringfort_proto::control::update::Progress;
+use ringfort_store::{identity, slots};
 
 /// Reads what there is. That there is a configuration here says that it is good.
 pub(super) fn process(config: &Config) -> Result<u8, Failure> {
     let unreadable =
         |what: &str, error: &dyn std::fmt::Display| Failure::new(Exit::BadData, format!("{what}: {error}"));
     config.tls_files().map_err(|error| Failure::new(Exit::Config, error.to_string()))?;
-    identity::read(&config.data().join("identity")).map_err(|error| unreadable("its identity", &error))?;
-    recover::examine(&config.data().join("control")).map_err(|error| unreadable("the settings", &error))?;
-    Ok(Exit::Ok.code())
+    let who = identity::read(&config.data().join("identity")).map_err(|error| unreadable("its identity", &error))?;
+    let (state, _) =
+        recover::examine(&config.data().join("control")).map_err(|error| unreadable("the settings", &error))?;
+    // Release 0.2.0 would start this one again after it fell back. So this one fails until the cluster knows of that.
+    let progress = state.update.rollout.zip(who).and_then(|(mut rollout, who)| rollout.machines.remove(&who.node));
+    match (progress, slots::fell_back_from(&config.data(), release::own())) {
+        (Some(Progress::Updated { .. }), Some(reason)) => Err(Failure::new(Exit::CheckFailed, reason)),
+        _ => Ok(Exit::Ok.code()),
+    }
 }

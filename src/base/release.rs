@@ -24,6 +24,12 @@ pub fn is_one(name: &str) -> bool {
     Version::parse(name).is_ok()
 }
 
+/// Whether this names a release such as `0.4.0-rc.1`.
+#[must_use]
+pub fn is_pre_release(name: &str) -> bool {
+    Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
+}
+
 /// Whether the first is newer than the second. What is no release is older than every one.
 #[must_use]
 pub fn is_newer(this: &str, than: &str) -> bool {

@@ -79,7 +79,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Config(command) => place::config(command, as_json),
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
         Command::Version => {
-            status::version(as_json);
+            status::version(as_json).await;
             Ok(())
         }
         Command::Paths(options) => place::paths(options, as_json),

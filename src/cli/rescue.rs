@@ -13,6 +13,7 @@ use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
 use ringfort_node::diagnostics::rescue::look::DataLocation;
+use ringfort_store::data_dir;
 
 /// `ringfort rescue`.
 #[derive(Args, Debug)]
@@ -23,6 +24,9 @@ pub struct RescueArguments {
     /// Have the machine tried again now, instead of waiting for the next try
     #[arg(long)]
     again: bool,
+    /// Take this machine back to the release that it ran before the last update
+    #[arg(long, conflicts_with = "again")]
+    back: bool,
 }
 
 /// Runs `ringfort rescue`.
@@ -33,6 +37,9 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
     let config = arguments.place.load()?;
     let seen = look(&config).await?;
     let state = cell(&seen, "/state");
+    if arguments.back {
+        return back(&arguments.place.load_to_write()?, &state).await;
+    }
     if arguments.again {
         return again(&config, &state, as_json, &seen).await;
     }
@@ -87,6 +94,27 @@ async fn again(config: &Config, state: &str, as_json: bool, seen: &Value) -> Don
              `systemctl start ringfort`",
         )),
     }
+}
+
+async fn back(config: &Config, state: &str) -> Done {
+    let data = config.data();
+    match state {
+        "rescue" => {
+            Client::new(Target::Socket(config.control_socket()), None).ask(Method::POST, "/v1/rescue/back").await?;
+            output::note("this machine starts the previous release now");
+        }
+        "well" => {
+            let instead = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
+            return Err(Failure::new(Exit::BadData, instead));
+        }
+        _ => {
+            data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+            let previous = DataLocation { data, reserve: 0 }.go_back();
+            let previous = previous.map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
+            output::note(format_args!("this machine runs release {previous} from its next start on"));
+        }
+    }
+    Ok(())
 }
 
 fn show(seen: &Value, state: &str) {

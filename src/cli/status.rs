@@ -1,11 +1,15 @@
 //! `status` and `version`.
 
+use std::time::Duration;
+
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::client::Client;
+use crate::client::Target;
 use crate::output;
 use crate::output::Done;
+use crate::place::RunArguments;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::{release, time};
 use ringfort_node::cluster::members::state_for_people;
@@ -13,6 +17,9 @@ use ringfort_node::diagnostics::status::{COMMIT, LINKED, TARGET};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::event::lasting;
 use ringfort_proto::diagnostics::logline::text;
+
+/// `version` must answer also when the service hangs.
+const VERSION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 ///
@@ -135,14 +142,28 @@ fn list<'v>(value: &'v Value, at: &str) -> impl Iterator<Item = &'v Value> {
     value.pointer(at).and_then(Value::as_array).into_iter().flatten()
 }
 
+/// The release of the service on this machine. After an update it is not that of the installed program.
+async fn running_release() -> Option<String> {
+    let client = Client::new(Target::Socket(RunArguments::default().load().ok()?.control_socket()), None);
+    let seen = tokio::time::timeout(VERSION_PATIENCE, client.ask(Method::GET, "/v1/rescue")).await.ok()?.ok()?;
+    Some(seen.get("release")?.as_str()?.to_owned())
+}
+
 /// Runs `ringfort version`.
-pub fn version(as_json: bool) {
+pub async fn version(as_json: bool) {
+    let running = running_release().await;
     if as_json {
-        output::json(&json!({ "release": release::own(), "commit": COMMIT, "linked": LINKED, "target": TARGET }));
+        let own = release::own();
+        output::json(
+            &json!({ "release": own, "running": running, "commit": COMMIT, "linked": LINKED, "target": TARGET }),
+        );
     } else {
         let linked =
             if LINKED == "static" { "" } else { ", linked dynamically: it runs only on systems like this one" };
         output::line(format_args!("ringfort {} ({COMMIT}){linked}", release::own()));
+        if let Some(running) = running.filter(|running| running != release::own()) {
+            output::line(format_args!("the service on this machine runs {running}"));
+        }
     }
 }
 

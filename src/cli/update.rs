@@ -13,9 +13,9 @@ use crate::output;
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
-use ringfort_base::{rng, user_file};
+use ringfort_base::{release, user_file};
 use ringfort_node::error::NodeError;
-use ringfort_node::update::download::Vendor;
+use ringfort_node::update::download::{Channel, Vendor};
 use ringfort_node::worker;
 
 /// How often the machines are asked how far they are.
@@ -34,6 +34,9 @@ pub enum UpdateCommand {
         /// Return at once, without waiting for the machines
         #[arg(long)]
         no_wait: bool,
+        /// Take the newest release of a vendor's list even if it is a pre-release
+        #[arg(long)]
+        pre_releases: bool,
     },
     /// Which release runs where, and how the last update stands
     Status,
@@ -41,10 +44,14 @@ pub enum UpdateCommand {
     Pause,
     /// Go on, and try again where a machine failed
     Resume,
+    /// Drop a release that was checked in the console, but not begun
+    Cancel,
     /// Bring the release back that ran before, on all machines
     Rollback,
     /// Close the way back; it closes by itself after seven days
     Finish,
+    /// Use this release's formats now, instead of at the first use of a new feature; older programs are then refused
+    Raise,
 }
 
 /// Runs `ringfort update`.
@@ -54,10 +61,15 @@ pub enum UpdateCommand {
 pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
     let (view, follows) = match command {
         None | Some(UpdateCommand::Status) => (client.ask(Method::GET, "/v1/update").await?, false),
-        Some(UpdateCommand::Apply { from, no_wait }) => (apply(client, from.as_deref()).await?, !no_wait),
+        Some(UpdateCommand::Apply { from, no_wait, pre_releases }) => {
+            let channel = if *pre_releases { Channel::PreReleases } else { Channel::Stable };
+            (apply(client, from.as_deref(), channel).await?, !no_wait)
+        }
         Some(UpdateCommand::Pause) => (order(client, "pause").await?, false),
         Some(UpdateCommand::Resume) => (order(client, "resume").await?, true),
-        Some(UpdateCommand::Rollback) => (order(client, "rollback").await?, true),
+        Some(UpdateCommand::Cancel) => (order(client, "cancel").await?, false),
+        Some(UpdateCommand::Rollback) => (roll_back(client).await?, true),
+        Some(UpdateCommand::Raise) => (order(client, "raise").await?, false),
         Some(UpdateCommand::Finish) => (order(client, "finish").await?, false),
     };
     let view = if follows { follow(client, view).await? } else { view };
@@ -67,7 +79,7 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
         show(&view);
     }
     if follows && cell(&view, "/update/state") == "stopped" {
-        return Err(Failure::new(Exit::CheckFailed, "the update has stopped; the machine runs what it ran before"));
+        return Err(Failure::new(Exit::CheckFailed, "the update has stopped; the table names the cause"));
     }
     Ok(())
 }
@@ -76,47 +88,59 @@ async fn order(client: &Client, order: &str) -> Result<Value, Failure> {
     client.ask(Method::POST, &format!("/v1/update/{order}")).await
 }
 
-async fn apply(client: &Client, from: Option<&Path>) -> Result<Value, Failure> {
-    let Some(from) = from else { return order(client, "fetch").await };
-    let path = match from.to_str().filter(|from| from.starts_with("https://") || from.starts_with("http://")) {
-        Some(url) => download(url.to_owned()).await?,
-        None => from.to_owned(),
+/// A release that waits would take the order for itself.
+async fn roll_back(client: &Client) -> Result<Value, Failure> {
+    let view = client.ask(Method::GET, "/v1/update").await?;
+    if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
+        let (release, way_back) = (cell(&view, "/update/release"), cell(&view, "/way_back"));
+        let again = if way_back == "-" { String::new() } else { format!("; run this again to go back to {way_back}") };
+        output::note(format_args!("this cancels the update to {release}, which has not begun{again}"));
+    }
+    order(client, "rollback").await
+}
+
+async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result<Value, Failure> {
+    let Some(from) = from else {
+        return order(client, if channel == Channel::Stable { "fetch" } else { "fetch?pre_releases=true" }).await;
     };
-    let bytes = user_file::read(&path).map_err(|error| Failure::io(path.display(), &error))?;
-    let sent = client.send(Method::POST, "/v1/update", &[], full(bytes)).await?.json().await;
-    if from != path {
-        let _gone = std::fs::remove_file(path);
-    }
-    sent
+    let bytes = match from.to_str().filter(|from| from.starts_with("https://") || from.starts_with("http://")) {
+        Some(url) => download(url.to_owned(), channel).await?,
+        None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,
+    };
+    client.send(Method::POST, "/v1/update", &[], full(bytes)).await?.json().await
 }
 
-/// Gets the newest release from a list; this machine checks it like any file.
-async fn download(url: String) -> Result<PathBuf, Failure> {
-    let config = RunArguments::default().load()?;
-    let (proxy, authorities) = config.way_out();
-    // Another user could put a link under a name that can be guessed.
-    let name = rng::u128().map_err(|error| Failure::io("naming a temporary file", &error))?;
-    let to = std::env::temp_dir().join(format!("ringfort-update-{name:032x}"));
-    let path = to.clone();
+/// Gets the newest release from a list; the machine checks it like any file.
+async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
+    let (proxy, authorities) = RunArguments::default().load()?.way_out();
     let vendor = Vendor { url, proxy, authorities };
-    let fetched =
-        worker::block("downloading the release", move || vendor.fetch("", &path).map_err(NodeError::Unsuitable));
-    match fetched.await.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))? {
-        Some(_release) => Ok(to),
-        None => Err(Failure::new(Exit::NoInput, "the list has no release")),
-    }
+    let fetched = worker::block("downloading the release", move || {
+        let mut bytes = Vec::new();
+        Ok(vendor.fetch("", channel, &mut bytes).map_err(NodeError::Unsuitable)?.map(|_release| bytes))
+    });
+    let fetched = fetched.await.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+    fetched.ok_or_else(|| Failure::new(Exit::NoInput, "the list has no release; `--pre-releases` takes those too"))
 }
 
-/// Tells of every step until the update is over.
+/// Tells of every step, and of what it waits for, until the update is over.
 async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     let (mut told, mut silent) = (Vec::new(), 0);
     while ["going", "waiting"].contains(&cell(&view, "/update/state").as_str()) {
-        for machine in view.pointer("/update/machines").and_then(Value::as_array).into_iter().flatten() {
-            let line = format!("{}: {}", cell(machine, "/name"), cell(machine, "/state"));
+        let steps = machines(&view).map(|machine| format!("{}: {}", cell(machine, "/name"), cell(machine, "/state")));
+        let waits_for = view.pointer("/update/waits_for").and_then(Value::as_str);
+        // A restart is news already.
+        let restarts = machines(&view).any(|machine| cell(machine, "/state") == "restarting");
+        for line in steps.chain(waits_for.filter(|_| !restarts).map(|what| format!("waiting for {what}"))) {
             if !told.contains(&line) {
                 output::note(&line);
                 told.push(line);
             }
+        }
+        if let Some(down) = left_out_of_rollback(client, &view).await {
+            output::note(format_args!(
+                "the rollback is done, except on {down}; a machine that is down follows when it returns"
+            ));
+            break;
         }
         tokio::time::sleep(TICK).await;
         match client.ask(Method::GET, "/v1/update").await {
@@ -128,20 +152,46 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     Ok(view)
 }
 
+fn machines(view: &Value) -> impl Iterator<Item = &Value> {
+    view.pointer("/update/machines").and_then(Value::as_array).into_iter().flatten()
+}
+
+/// Judged by the releases, because 0.2.0 may be the one that answers by now.
+fn is_rollback(view: &Value) -> bool {
+    release::is_newer(&cell(view, "/update/before"), &cell(view, "/update/release"))
+}
+
+/// The names of the machines that are down, once all others have gone back.
+async fn left_out_of_rollback(client: &Client, view: &Value) -> Option<String> {
+    if !is_rollback(view) {
+        return None;
+    }
+    let members = client.ask(Method::GET, "/v1/members").await.ok()?;
+    let is_down = |name: &String| {
+        let mut all = members.get("members").and_then(Value::as_array).into_iter().flatten();
+        all.any(|member| cell(member, "/name") == *name && ["down", "gone"].contains(&cell(member, "/state").as_str()))
+    };
+    let left = machines(view).filter(|machine| cell(machine, "/state") != "updated");
+    let left: Vec<String> = left.map(|machine| cell(machine, "/name")).collect();
+    left.iter().all(is_down).then(|| left.join(", "))
+}
+
 fn show(view: &Value) {
     let text = |at: &str| cell(view, at);
     if view.get("update").is_none_or(Value::is_null) {
         output::line(format_args!("This machine runs release {}. There was no update yet.", text("/release")));
         return;
     }
-    output::line(format_args!(
-        "Update from {} to {}: {}",
-        text("/update/before"),
-        text("/update/release"),
-        text("/update/state")
-    ));
+    let (what, state) = (if is_rollback(view) { "Rollback" } else { "Update" }, text("/update/state"));
+    output::line(format_args!("{what} from {} to {}: {state}", text("/update/before"), text("/update/release")));
+    if state == "complete" {
+        output::line(format_args!(
+            "The way back to {} is open until `ringfort update finish`.",
+            text("/update/before")
+        ));
+    }
     if text("/update/state") == "going" && text("/update/waits_for") != "-" {
-        output::line(format_args!("The next machine waits for {}.", text("/update/waits_for")));
+        output::line(format_args!("It waits for {}.", text("/update/waits_for")));
     }
     let columns = [
         ("MACHINE", "/name"),

@@ -49,6 +49,7 @@ static ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", asset::PATH, Need::Nothing, "Style and icons of the console", || get(asset::show)),
     Route::new("GET", OVERVIEW, Need::Observe, "What happened, and how to go on", || get(pages::overview)),
     Route::new("POST", AGAIN, Need::Operate, "Try a worker now", || post(pages::again)),
+    Route::new("POST", "/back", Need::Admin, "Go back to the previous release", || post(pages::back)),
     Route::new("GET", crashes::LIST, Need::Observe, "Crash reports that this machine keeps", || get(pages::crashes)),
     Route::new("GET", crashes::ONE, Need::Observe, "One crash report, to read", || get(pages::crash)),
     Route::new("GET", logs::LOGS, Need::Observe, "What this machine said", || get(pages::logs)),

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 
 use crate::lane::{LaneError, Link, Network, RaftLane};
+use crate::level_mark::LevelMark;
 use crate::log::Log;
 use crate::machine::{Machine, View};
 use crate::match_index::Matched;
@@ -194,7 +195,7 @@ impl Group {
             log.resign();
         }
         let writer = Arc::new(Writer::new(dir));
-        let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched));
+        let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched), log.level_mark.clone());
         let (view, live) = (machine.watch(), machine.live());
         let link = Arc::new(Link::new(lane, view.clone(), Arc::clone(&matched)));
         let network = Network(Arc::clone(&link));
@@ -226,6 +227,12 @@ impl Group {
         run(tasks::vital("campaigns", keeper::keep(Arc::downgrade(&inner)), end));
         inner.settle().await?;
         Ok((Self(inner), report))
+    }
+
+    /// To be set before anybody can reach the group.
+    #[must_use]
+    pub fn level_mark(&self) -> &LevelMark {
+        &self.0.log.level_mark
     }
 
     /// Hears of every state: the index behind its last entry, and the state. Never goes back while the process lives.

@@ -4,6 +4,7 @@
 pub mod consensus;
 pub mod group;
 pub mod lane;
+pub mod level_mark;
 pub mod log;
 pub mod machine;
 pub mod match_index;

@@ -18,6 +18,7 @@ use openraft::{AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, St
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use crate::level_mark::LevelMark;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
 use crate::match_index::Matched;
@@ -68,6 +69,7 @@ pub struct Log {
     matched: Arc<Matched>,
     /// When the write under way began, as milliseconds of [`time::steady_ms`] and one; 0 where none is.
     writing_since: Arc<AtomicU64>,
+    pub(crate) level_mark: LevelMark,
 }
 
 type Failed = StorageError<u64>;
@@ -97,7 +99,10 @@ impl Log {
         let journal = Journal::spawn("control", log, Behind(Arc::clone(&kept)), on_poison)
             .map_err(JournalError::io("starting a thread"))?;
         let writing_since = Arc::new(AtomicU64::new(0));
-        Ok((Self { journal: Arc::new(journal), kept, matched, writing_since }, report))
+        Ok((
+            Self { journal: Arc::new(journal), kept, matched, writing_since, level_mark: LevelMark::default() },
+            report,
+        ))
     }
 
     /// The last entry.
@@ -279,6 +284,13 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
+        for entry in &entries {
+            if let openraft::EntryPayload::Normal(command) = &entry.payload
+                && let Some(format) = command.raises_to()
+            {
+                self.level_mark.before_storing(format).map_err(failed)?;
+            }
+        }
         let records: Vec<_> = entries.iter().map(|entry| Record::Line(entry.into()).seal()).collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first = entries.first().map(|entry| entry.log_id.index);

@@ -15,6 +15,7 @@ use openraft::{
 };
 use tokio::sync::watch;
 
+use crate::level_mark::LevelMark;
 use crate::match_index::Matched;
 use crate::snapshot;
 use crate::snapshot::Writer;
@@ -38,6 +39,7 @@ pub struct Machine {
     view: watch::Sender<View>,
     writer: Arc<Writer>,
     matched: Arc<Matched>,
+    level_mark: LevelMark,
     /// Whether what is applied happens now, and is not what was applied before the last end of the process.
     live: Arc<AtomicBool>,
 }
@@ -45,12 +47,20 @@ pub struct Machine {
 impl Machine {
     /// Behind a snapshot.
     #[must_use]
-    pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>) -> Self {
+    pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>, level_mark: LevelMark) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
         matched.set_members(from.membership.members.clone());
         let view = View { next: from.last.map_or(0, |id| id.index + 1), state: Arc::new(from.state) };
         let (view, _) = watch::channel(view);
-        Self { applied: from.last, membership: from.membership, view, writer, matched, live: Arc::default() }
+        Self {
+            applied: from.last,
+            membership: from.membership,
+            view,
+            writer,
+            matched,
+            level_mark,
+            live: Arc::default(),
+        }
     }
 
     /// Hears of every state from now on.
@@ -186,6 +196,9 @@ impl Machine {
             || sent.membership != MembershipEntry::from(&meta.last_membership)
         {
             return Err(unwritable("it is not what its leader said of it"));
+        }
+        if let Some(format) = &sent.state.sections.format {
+            self.level_mark.before_storing(format).map_err(unwritable)?;
         }
         write(&self.writer, sent.last, move || bytes).await.map_err(unwritable)?;
         self.applied = sent.last;

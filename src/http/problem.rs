@@ -230,6 +230,7 @@ fn not_so(refused: &Refused, detail: String) -> Problem {
         Refused::StillMember(_) => (StatusCode::CONFLICT, "still_member"),
         Refused::OldGeneration { .. } => (StatusCode::CONFLICT, "old_generation"),
         Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
+        Refused::Level(_) => (StatusCode::CONFLICT, "update_not_finished"),
         Refused::Task(error) => return of_task(error, detail),
     };
     Problem::new(status, code, detail)

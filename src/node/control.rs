@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::access::Caller;
+use crate::cluster::members::Sight;
 use crate::cluster::view::{View, now_ms};
 use crate::error::NodeError;
 use crate::kv::catch_ups::CatchUps;
@@ -15,7 +16,9 @@ use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::credential::Credential;
-use ringfort_proto::control::{Applied, Bucket, Command, State};
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Applied, Bucket, Command, Refused, State};
 
 /// This node's access to the control group.
 pub struct Control {
@@ -26,13 +29,14 @@ pub struct Control {
     /// The index of `view`.
     moved: watch::Sender<u64>,
     catch_ups: CatchUps,
+    sight: watch::Receiver<Arc<Sight>>,
 }
 
 impl Control {
-    pub(crate) fn new(group: Group, cast_out: OnceLock<String>) -> Self {
+    pub(crate) fn new(group: Group, cast_out: OnceLock<String>, sight: watch::Receiver<Arc<Sight>>) -> Self {
         let (index, state) = group.view();
         let view = RwLock::new(Arc::new(View::new(index, state)));
-        Self { group, cast_out, view, moved: watch::Sender::new(index), catch_ups: CatchUps::default() }
+        Self { group, cast_out, view, moved: watch::Sender::new(index), catch_ups: CatchUps::default(), sight }
     }
 
     /// This node's copy of the control state.
@@ -135,6 +139,36 @@ impl Control {
         what: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
+        Box::pin(self.require_level(caller, command.level())).await?;
+        self.commit(caller, what, command).await
+    }
+
+    /// The gate for new formats: raises the cluster to this level if it is below. Call it before a feature stores or
+    /// sends anything that the previous release cannot read. [`Self::order`] does so for commands.
+    ///
+    /// # Errors
+    /// A 409 while a machine is away or runs an older release, or the way back to one is open.
+    pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
+        let Some(format) = level.format().filter(|_| self.state().level() < level) else { return Ok(()) };
+        // Checked here too, because an older release cannot even decode the command.
+        self.group.catch_up().await?;
+        self.state().check_raise(&format).map_err(NodeError::Control)?;
+        self.check_all_are_up()?;
+        let command = Command::RaiseLevel(format);
+        self.commit(caller, command.in_words(), command).await.map(drop)
+    }
+
+    /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
+    fn check_all_are_up(&self) -> Result<(), NodeError> {
+        let (state, sight) = (self.state(), Arc::clone(&self.sight.borrow()));
+        let mut away = sight.iter().filter(|(_, peer)| peer.status != Status::Up);
+        let Some(member) = away.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
+        let why =
+            format!("this needs a new format, and {} must be up for its first use; start or remove it", member.name);
+        Err(NodeError::Control(Refused::Level(why)))
+    }
+
+    async fn commit(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
         let order = Command::Ordered { by: caller.by(), what, command: Box::new(command) };
         Ok(self.group.propose(order).await?)
     }

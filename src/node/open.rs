@@ -202,7 +202,9 @@ impl NodeOpenError {
             )
             | Self::Double { .. }
             | Self::Outgrown(_) => Exit::BadData,
-            Self::OtherCluster { .. } | Self::Deaf { may_pass: false, .. } => Exit::Config,
+            Self::OtherCluster { .. }
+            | Self::Deaf { may_pass: false, .. }
+            | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
             Self::Join(JoinError::Refused(_)) => Exit::Denied,
             Self::Join(_) | Self::Deaf { .. } => Exit::Unavailable,
             Self::DataDir(DataDirError::Io { .. })
@@ -328,9 +330,10 @@ fn assemble(
     let (store, stopping, settings) = (Arc::new(store), Stopping::default(), watch::Sender::default());
     let permits = Arc::new(Permits::new());
     let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
-    let control = Arc::new(Control::new(group, departure::remembered(&options.data)));
+    let sight = watch::Sender::default();
+    let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
     let cluster =
-        Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability).map_err(no_entropy)?);
+        Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability, sight).map_err(no_entropy)?);
     let keys =
         Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
     let keys = keys.map_err(no_entropy)?;
@@ -539,7 +542,11 @@ async fn open_group(
         (false, true) => group::Birth::Join(birth),
     };
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
-    Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await.map_err(NodeOpenError::Control)
+    let opened = Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await;
+    let (group, report) = opened.map_err(NodeOpenError::Control)?;
+    let marked = dir.sub("identity");
+    group.level_mark().set(Box::new(move |format| identity::mark(&marked, format).map_err(std::io::Error::other)));
+    Ok((group, report))
 }
 
 /// As a voter among others it promises nothing before it knows that it keeps what it promised, which

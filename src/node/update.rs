@@ -2,7 +2,7 @@
 //! rollout. `proto::control::update` holds the state that the cluster agreed on.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -13,16 +13,19 @@ use tokio::sync::{Mutex, watch};
 use zipsign_api::keys::parse_verifying_key;
 
 use crate::access::Caller;
+use crate::control::Control;
 use crate::error::NodeError;
 use crate::kv::import::Pieces;
-use crate::update::download::Vendor;
+use crate::update::download::{Channel, Vendor};
 use crate::update::view::UpdateView;
 use crate::{Node, worker};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{release, time};
-use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::control::update::{ReleaseFile, UpdateCommand};
-use ringfort_store::slots;
+use ringfort_proto::control::{Command, Refused};
+use ringfort_store::{data_dir, slots};
 
 mod archive;
 pub mod download;
@@ -84,15 +87,26 @@ pub enum Order {
     Resume,
     RollBack,
     Finish,
+    /// Drops a release that waits.
+    Cancel,
+    /// Raises the format level now, instead of at the first use of a new feature.
+    Raise,
 }
 
 impl Order {
     /// The order of this name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        [("pause", Self::Pause), ("resume", Self::Resume), ("rollback", Self::RollBack), ("finish", Self::Finish)]
-            .into_iter()
-            .find_map(|(known, order)| (known == name).then_some(order))
+        [
+            ("pause", Self::Pause),
+            ("resume", Self::Resume),
+            ("rollback", Self::RollBack),
+            ("finish", Self::Finish),
+            ("cancel", Self::Cancel),
+            ("raise", Self::Raise),
+        ]
+        .into_iter()
+        .find_map(|(known, order)| (known == name).then_some(order))
     }
 }
 
@@ -115,20 +129,27 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::offer_release`], and where the vendor is not reached.
-    pub async fn fetch_release(&self, caller: &Caller, waits: bool) -> Result<Option<UpdateView>, NodeError> {
-        let _alone = self.0.updates.receiving.lock().await;
+    pub async fn fetch_release(
+        &self,
+        caller: &Caller,
+        channel: Channel,
+        waits: bool,
+    ) -> Result<Option<UpdateView>, NodeError> {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
-        let vendor = self.0.updates.options.vendor.clone().ok_or_else(missing)?;
-        let incoming = self.incoming().await?;
+        let (vendor, data) = (self.0.updates.options.vendor.clone().ok_or_else(missing)?, self.0.data_dir.clone());
+        // Into a file of its own, so that a slow vendor does not hold up a release that somebody uploads.
         let fetched = worker::block(RECEIVING, move || {
-            let to = incoming.join("upload");
-            vendor.fetch(release::own(), &to).map_err(NodeError::Unsuitable)
+            let mut file = data_dir::unnamed(&data).map_err(io_error)?;
+            Ok(vendor.fetch(release::own(), channel, &mut file).map_err(NodeError::Unsuitable)?.map(|_release| file))
         });
-        match fetched.await? {
-            Some(_release) => Ok(Some(self.offer_received(caller, waits).await?)),
-            None => Ok(None),
-        }
+        let Some(mut file) = fetched.await? else { return Ok(None) };
+        let _alone = self.0.updates.receiving.lock().await;
+        let upload = self.incoming().await?.join("upload");
+        let copy =
+            move || file.rewind().and_then(|()| io::copy(&mut file, &mut File::create(upload)?)).map_err(io_error);
+        worker::block(RECEIVING, copy).await?;
+        self.offer_received(caller, waits).await.map(Some)
     }
 
     /// Orders something of the update that is there.
@@ -136,13 +157,30 @@ impl Node {
     /// # Errors
     /// Where it does not fit.
     pub async fn order_update(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
-        let command = match order {
-            Order::Pause => UpdateCommand::Pause,
-            Order::Resume => UpdateCommand::Resume,
-            Order::RollBack => UpdateCommand::RollBack { at_ms: time::wall_ms() },
-            Order::Finish => UpdateCommand::Finish,
+        let control = self.control();
+        control.group.catch_up().await?;
+        let command = match (order, control.state().waiting_release()) {
+            (Order::Raise, _) => {
+                control.require_level(caller, Level::of(release::own())).await?;
+                return Ok(self.update_view());
+            }
+            (Order::Resume, Some((preview, ..))) => {
+                begin(control, caller, preview).await?;
+                return Ok(self.update_view());
+            }
+            // In release 0.2.0 only `rollback` cancels.
+            (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
+                control.order_in_words(caller, preview.cancelled_in_words(), Command::Note).await?;
+                return Ok(self.update_view());
+            }
+            (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),
+            (Order::Pause, Some(_)) => return Ok(self.update_view()),
+            (Order::Pause, None) => UpdateCommand::Pause,
+            (Order::Resume, None) => UpdateCommand::Resume,
+            (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: time::wall_ms() },
+            (Order::Finish, _) => UpdateCommand::Finish,
         };
-        self.control().order(caller, Command::Update(command)).await?;
+        control.order(caller, Command::Update(command)).await?;
         Ok(self.update_view())
     }
 
@@ -188,9 +226,18 @@ impl Node {
         let file = worker::block(RECEIVING, strip).await?;
         let release =
             self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
-        let command = UpdateCommand::Offer { release: release.clone(), file, at_ms: time::wall_ms(), waits };
-        let offered = self.control().order(caller, Command::Update(command)).await;
-        offered.map(|_applied| self.update_view())
+        let (control, preview) = (self.control(), Preview { release, file });
+        if !waits {
+            begin(control, caller, preview).await?;
+        } else if control
+            .state()
+            .check_offer(&preview.release, file, Level::NEWEST)
+            .map_err(NodeError::Control)?
+            .is_some()
+        {
+            control.order_in_words(caller, preview.in_words(), Command::Note).await?;
+        }
+        Ok(self.update_view())
     }
 
     /// Checks what came in, and puts it in its place. The inner error is for people.
@@ -217,6 +264,15 @@ impl Node {
         })
         .await
     }
+}
+
+async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Preview) -> Result<(), NodeError> {
+    let is_taken_at = |level| control.state().check_offer(&release, file, level).is_ok();
+    if !is_taken_at(Level::BASE) && is_taken_at(Level::ONE) {
+        control.require_level(caller, Level::ONE).await?;
+    }
+    let offer = UpdateCommand::Offer { release, file, at_ms: time::wall_ms(), waits: false };
+    control.order(caller, Command::Update(offer)).await.map(drop)
 }
 
 fn about(path: &Path) -> io::Result<ReleaseFile> {

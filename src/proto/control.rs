@@ -14,9 +14,11 @@ use crate::access::scope::Scope;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::cluster::ring::transition;
+use crate::control::format::Format;
 use crate::control::layout::Staged;
 use crate::control::members::{Change, Invite, LayoutCommit, Member};
 use crate::control::part::Pause;
+use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
 use crate::tasks::TaskError;
@@ -31,11 +33,13 @@ mod audit_text;
 mod buckets;
 pub mod bytes;
 pub mod election;
+pub mod format;
 pub mod layout;
 pub mod members;
 pub mod part;
 pub mod recovery;
 pub mod restore;
+pub mod stored;
 mod tasks;
 pub mod update;
 pub mod voters;
@@ -139,11 +143,13 @@ pub struct State {
     pub partings: u64,
     /// Partitions on their way wait, on every node.
     pub pause: Option<Pause>,
-    #[serde(with = "update::at_the_end")]
+    /// [`stored`] writes this and the fields below it. A new part of the state goes into `sections`.
+    #[serde(skip)]
     pub update: Update,
-    /// Written by the `Serialize` in `tasks.rs`.
-    #[serde(skip_serializing, deserialize_with = "tasks::or_none")]
+    #[serde(skip)]
     pub tasks: Shared<Tasks>,
+    #[serde(skip)]
+    pub sections: Sections,
 }
 
 /// How a cluster begins.
@@ -269,6 +275,8 @@ pub enum Command {
     /// Concerns the update to another release.
     Update(UpdateCommand),
     Task(TaskCommand),
+    /// Lets the cluster use newer formats. Every variant below this one needs a level: see [`Command::level`].
+    RaiseLevel(Format),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -396,6 +404,9 @@ pub enum Refused {
     Update(String),
     #[error(transparent)]
     Task(#[from] TaskError),
+    /// The cluster may not use a newer format yet. For people.
+    #[error("{0}; nothing was changed")]
+    Level(String),
 }
 
 impl State {
@@ -404,6 +415,7 @@ impl State {
     /// # Errors
     /// [`Refused`], with the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
+        self.check_level(command.level())?;
         match command {
             Command::Begin(birth) => self.begin(birth),
             Command::PutBucket { name, definition } => self.put_bucket(name, definition),
@@ -445,6 +457,7 @@ impl State {
             Command::Recovered { .. } => Ok(Applied::Unchanged),
             Command::Update(command) => self.update(command),
             Command::Task(command) => self.apply_to_tasks(command),
+            Command::RaiseLevel(format) => self.raise_level(format),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

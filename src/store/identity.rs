@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,9 @@ use ringfort_base::file::{FileError, Privacy};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::redact::Redacted;
+use ringfort_base::release;
 use ringfort_base::{file, rng};
+use ringfort_proto::control::format::{Format, Level};
 
 pub mod operators;
 pub mod peer;
@@ -48,6 +51,12 @@ pub enum IdentityError {
         /// What does not fit.
         reason: String,
     },
+    #[error(
+        "this data directory is intact, but it needs release {needs} or newer, and this program is {}; nothing was changed; \
+         install a newer one",
+        release::own()
+    )]
+    Newer { needs: String },
     /// Making keys or certificates failed.
     #[error("the cluster's certificate authority could not be made or used: {0}")]
     Certificate(#[from] rcgen::Error),
@@ -60,16 +69,37 @@ pub enum IdentityError {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NodeFile {
-    version: u8,
+    version: Version,
     cluster: String,
     node: u64,
     name: String,
     born: bool,
     #[serde(default)]
     joined: bool,
+    /// The highest format level that anything in the data directory may have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    format: Option<Format>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Version {
+    Number(u8),
+    /// With a format level. Releases before 0.3.0 know no levels: they stop at this text, and print it.
+    Notice(String),
+}
+
+/// What every later release keeps readable in `node.json`.
+#[derive(Deserialize)]
+struct Marked {
+    cluster: String,
+    format: Option<Format>,
 }
 
 const VERSION: u8 = 1;
+
+/// The control group marks the file while the start may be confirming it.
+static WRITING: Mutex<()> = Mutex::new(());
 
 const AUTHORITY_FILE: &str = "ca.pem";
 const AUTHORITY_KEY_FILE: &str = "ca.key";
@@ -86,9 +116,17 @@ pub fn read(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         Err(source) => return Err(IdentityError::Io { path, source }),
     };
     let damaged = |reason: String| IdentityError::Damaged { path: path.clone(), reason };
+    if let Ok(Marked { format: Some(Format { level, release }), .. }) = serde_json::from_slice(&text)
+        && level > Level::of(release::own())
+    {
+        return Err(IdentityError::Newer { needs: release });
+    }
     let file: NodeFile = serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
-    if file.version != VERSION {
-        return Err(damaged(format!("version {} is not known to this release", file.version)));
+    match &file.version {
+        Version::Number(VERSION) => {}
+        Version::Notice(_) if file.format.is_some() => {}
+        Version::Number(other) => return Err(damaged(format!("version {other} is not known to this release"))),
+        Version::Notice(_) => return Err(damaged("it has no format level".to_owned())),
     }
     let cluster = u128::from_str_radix(&file.cluster, 16).map_err(|error| damaged(error.to_string()))?;
     let NodeFile { node, name, born, joined, .. } = file;
@@ -168,10 +206,42 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
     write(dir, &Identity { born: true, ..identity.clone() })
 }
 
+/// The highest format level that anything in the data directory may have.
+#[must_use]
+pub fn level(dir: &Path) -> Level {
+    marked(dir).and_then(|marked| marked.format).map_or(Level::BASE, |format| format.level)
+}
+
+/// Notes a format level before any of its bytes are stored, so that an older program does not take them for damage.
+///
+/// # Errors
+/// [`IdentityError`]; [`IdentityError::Newer`] where this program is itself below the level.
+pub fn mark(dir: &Path, format: &Format) -> Result<(), IdentityError> {
+    let _alone = WRITING.lock();
+    if let Some(identity) = read(dir)?.filter(|_| level(dir) < format.level) {
+        write_with(dir, &identity, Some(format.clone()))?;
+    }
+    read(dir).map(drop)
+}
+
+fn marked(dir: &Path) -> Option<Marked> {
+    serde_json::from_slice(&fs::read(dir.join("node.json")).ok()?).ok()
+}
+
 fn write(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    let _alone = WRITING.lock();
+    let known = marked(dir).filter(|marked| marked.cluster == identity.cluster.to_string());
+    write_with(dir, identity, known.and_then(|marked| marked.format))
+}
+
+fn write_with(dir: &Path, identity: &Identity, format: Option<Format>) -> Result<(), IdentityError> {
     let path = dir.join("node.json");
+    let notice = |format: &Format| {
+        Version::Notice(format!("This data is intact and needs no backup: install release {} or newer", format.release))
+    };
     let file = NodeFile {
-        version: VERSION,
+        version: format.as_ref().map_or(Version::Number(VERSION), notice),
+        format,
         cluster: identity.cluster.to_string(),
         node: identity.node.0,
         name: identity.name.clone(),

@@ -9,13 +9,17 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::data_dir;
+use crate::{data_dir, identity};
 use ringfort_base::release;
+use ringfort_proto::control::format::Level;
 
 /// How often a release on probation is started: a machine may lose power meanwhile, but not each time.
 const STARTS_MAX: u32 = 2;
 /// How long a release is left alone that nobody names.
 const NEW: Duration = Duration::from_secs(600);
+
+/// In a release's directory: why the machine went back from it. Release 0.2.0 forgets `refused` before it has reported it.
+const FELL_BACK: &str = "fell-back";
 
 /// What is decided.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -27,6 +31,9 @@ pub struct Slots {
     pub refused: Option<Refused>,
     /// Wall milliseconds at which this machine stopped to serve, the last time that it changed its release.
     pub stopped_ms: u64,
+    /// The release that this machine may go back to, while the way back is open.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous: Option<String>,
 }
 
 /// A release on probation.
@@ -98,12 +105,47 @@ impl Slots {
         }
     }
 
+    /// Whether this machine has gone back from this release, and starts another one next.
+    #[must_use]
+    pub fn has_left(&self, release: &str) -> bool {
+        self.refused.as_ref().is_some_and(|refused| refused.release == release)
+            && self.current.as_deref() != Some(release)
+    }
+
     /// The release on probation is not started again.
     pub fn give_up(&mut self, reason: &str) {
         if let Some(trial) = self.trial.take() {
             self.refused = Some(Refused { release: trial.release, reason: reason.to_owned() });
         }
     }
+}
+
+/// The release that this machine can go back to by itself.
+#[must_use]
+pub fn way_back(data: &Path) -> Option<String> {
+    let Slots { current, previous, trial, .. } = Slots::read(data);
+    // The level may have risen a moment before the worker could note that the update is finished.
+    let reads_the_data = |previous: &String| Level::of(previous) >= identity::level(&data.join("identity"));
+    previous.filter(|_| current.is_some() && trial.is_none()).filter(reads_the_data)
+}
+
+/// Makes the previous release the one that starts next, and returns it. None: there is no way back.
+///
+/// # Errors
+/// Of the operating system.
+pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
+    let Some(previous) = way_back(data) else { return Ok(None) };
+    let mut slots = Slots::read(data);
+    let Some(left) = slots.current.replace(previous.clone()) else { return Ok(None) };
+    data_dir::write_whole(&directory(data, &left).join(FELL_BACK), reason.as_bytes())?;
+    (slots.refused, slots.previous) = (Some(Refused { release: left, reason: reason.to_owned() }), None);
+    slots.write(data).map(|()| Some(previous))
+}
+
+/// Why this machine last went back from a release that had passed its test, if it ever did.
+#[must_use]
+pub fn fell_back_from(data: &Path, release: &str) -> Option<String> {
+    fs::read_to_string(directory(data, release).join(FELL_BACK)).ok()
 }
 
 fn state_of(data: &Path) -> PathBuf {
@@ -139,7 +181,7 @@ pub fn keep_only(data: &Path, releases: &[&str]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Refused, Slots, Trial};
+    use super::{Choice, Level, Refused, Slots, Trial, identity};
 
     fn on_trial(release: &str) -> Slots {
         let trial = Trial { release: release.to_owned(), ..Trial::default() };
@@ -176,6 +218,25 @@ mod tests {
         std::fs::write(dir.path().join("slots/state.json"), b"{\"current\": \"0.").unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
     }
+
+    #[test]
+    fn a_machine_falls_back_once_and_never_to_a_release_below_its_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let (data, identity_dir) = (dir.path(), dir.path().join("identity"));
+        std::fs::create_dir_all(data.join("slots/0.3.0")).unwrap();
+        std::fs::create_dir(&identity_dir).unwrap();
+        let who = identity::create(&identity_dir, "n1").unwrap();
+        let open = Slots { current: Some("0.3.0".to_owned()), previous: Some("0.2.0".to_owned()), ..Slots::default() };
+        open.write(data).unwrap();
+        assert_eq!([(); 2].map(|()| super::fall_back(data, "why").unwrap()), [Some("0.2.0".to_owned()), None]);
+        assert_eq!(Slots::read(data).choose("0.2.0"), Choice::Installed);
+        assert_eq!(super::fell_back_from(data, "0.3.0").unwrap(), "why");
+        open.write(data).unwrap();
+        identity::mark(&identity_dir, &Level::ONE.format().unwrap()).unwrap();
+        identity::confirm(&identity_dir, &who).unwrap();
+        assert_eq!(super::fall_back(data, "why").unwrap(), None);
+    }
+
     /// A release that came and went must find what the others decided.
     #[test]
     fn what_was_written_in_another_release_is_read() {

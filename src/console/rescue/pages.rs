@@ -30,13 +30,19 @@ struct OverviewPage {
     page: Frame,
     seen: Overview,
     may_start: bool,
+    may_go_back: bool,
 }
 
 /// `GET /`.
 pub async fn overview(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     let seen = rescue.overview().await?;
     let page = Frame::new(&rescue, &visit, OVERVIEW, "What happened");
-    page::render(&OverviewPage { page, seen, may_start: visit.caller.may(Need::Operate) })
+    page::render(&OverviewPage {
+        page,
+        seen,
+        may_start: visit.caller.may(Need::Operate),
+        may_go_back: visit.caller.may(Need::Admin),
+    })
 }
 
 #[derive(Template)]
@@ -50,6 +56,12 @@ pub async fn again(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     rescue.start_again().await?;
     let page = Frame::new(&rescue, &visit, "", "Start again");
     page::render(&AgainPage { page })
+}
+
+/// `POST /back`.
+pub async fn back(State(rescue): State<Rescue>, visit: Visit) -> Answer {
+    rescue.go_back().await?;
+    page::render(&AgainPage { page: Frame::new(&rescue, &visit, "", "Go back") })
 }
 
 /// `POST /support`: all that this machine tells, in one file.

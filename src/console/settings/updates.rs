@@ -14,6 +14,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_node::error::NodeError;
 use ringfort_node::update::Order;
+use ringfort_node::update::download::Channel;
 use ringfort_node::update::view::{MachineView, UpdateView};
 use ringfort_proto::access::scope::Need;
 
@@ -75,7 +76,7 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let name = form.text("order");
     if name == "fetch" {
-        let found = node.fetch_release(&visit.caller, true).await;
+        let found = node.fetch_release(&visit.caller, Channel::Stable, true).await;
         return answer(&node, &visit, found.map(|found| found.map_or("/settings/updates?done=newest", |_view| PATH)));
     }
     let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
@@ -97,10 +98,10 @@ fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> 
 fn words(machine: &MachineView) -> (&'static str, &'static str) {
     match machine.state {
         "ready" => ("clock", "Has the release, waits for its turn"),
-        "restarting" => ("clock", "Restarts, or proves itself"),
+        "restarting" => ("clock", "Restarting, or being tested"),
         "updated" => ("ok", "Updated"),
         "failed" => ("bad", "Went back to the old release"),
-        _ => ("clock", "Gets the release"),
+        _ => ("clock", "Does not have the release yet"),
     }
 }
 

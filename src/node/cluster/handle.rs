@@ -84,6 +84,7 @@ impl Cluster {
         stopping: Stopping,
         marks: MarksFile,
         durability: DurabilityState,
+        sight: watch::Sender<Arc<Sight>>,
     ) -> std::io::Result<Self> {
         Ok(Self {
             who,
@@ -95,7 +96,7 @@ impl Cluster {
             hints: Hints::new(&marks),
             marks,
             durability,
-            sight: watch::Sender::default(),
+            sight,
             behind_ms: AtomicU64::new(0),
             forwards: Mutex::default(),
             next_job: AtomicU64::new(rng::nonzero_u64()?),

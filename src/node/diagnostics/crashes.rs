@@ -30,6 +30,7 @@ pub mod last_words;
 pub mod panic_hook;
 pub mod refused_start;
 pub mod view;
+pub mod whole_program;
 
 /// Panics of one kind that are reported a minute; the others are counted in the next report.
 const PANICS_A_MINUTE: usize = 3;

@@ -448,6 +448,12 @@ impl Filtering {
     }
 }
 
+/// What tells a child that this pipe leads to systemd's journal, where standard error does.
+pub fn journal_through(pipe: &impl AsFd) -> Option<(&'static str, String)> {
+    let stat = rustix::fs::fstat(pipe).ok().filter(|_| is_journal(&std::io::stderr()))?;
+    Some(("JOURNAL_STREAM", format!("{}:{}", stat.st_dev, stat.st_ino)))
+}
+
 /// Whether this is systemd's journal. It says in the environment which file that is, also to those whose output goes elsewhere.
 fn is_journal(file: &impl AsFd) -> bool {
     let is = |stat: rustix::fs::Stat| std::env::var("JOURNAL_STREAM") == Ok(format!("{}:{}", stat.st_dev, stat.st_ino));

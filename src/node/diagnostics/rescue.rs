@@ -223,6 +223,18 @@ impl Rescue {
         Ok(())
     }
 
+    /// Ends this process, so that the previous release starts.
+    ///
+    /// # Errors
+    /// [`NodeError::Unsuitable`] where the way back is closed.
+    pub async fn go_back(&self) -> Result<(), NodeError> {
+        let previous = self.look("choosing the previous release", |place| place.go_back()).await?;
+        tracing::warn!(previous, "the previous release starts because an operator asks for it");
+        self.examining().stop();
+        self.0.again.notify_one();
+        Ok(())
+    }
+
     /// Returns when a worker is to be tried: somebody asks for it, or there is room on the disk where there was none.
     pub async fn asked_again(&self) {
         tokio::select! {

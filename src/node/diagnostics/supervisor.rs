@@ -2,7 +2,8 @@
 //! a process group, and the worker dies with the supervisor. The supervisor uses no network, store or threads.
 //!
 //! Every unclean exit becomes a crash report. A courier takes it to other nodes while the next worker starts (ADR 26).
-//! If every start fails, a rescue console replaces the worker (see [`rescue`]).
+//! If every start fails, the previous release takes over while the way back is open. Otherwise a rescue console replaces
+//! the worker (see [`rescue`]).
 
 use std::ffi::OsString;
 use std::io;
@@ -17,13 +18,20 @@ use tokio::signal::unix::SignalKind;
 
 use crate::diagnostics::crashes::{classify, courier, refused_start};
 use crate::diagnostics::logs::Logs;
+use crate::diagnostics::rescue::look::DataLocation;
+use crate::update::keeper::INSTALLED;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{COURIER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
+use ringfort_base::release;
 use ringfort_base::{flight, program, time};
+use ringfort_proto::control::update::CRASH_LOOP;
+use ringfort_proto::diagnostics::crash;
 use ringfort_proto::diagnostics::crash::Report;
 use ringfort_proto::diagnostics::rescue as rescue_rules;
 use ringfort_proto::diagnostics::rescue::{Lives, Next};
+use ringfort_store::slots;
+use ringfort_store::slots::Slots;
 
 mod marker;
 mod rescue;
@@ -39,6 +47,9 @@ pub const WORKER_OF: &str = "RINGFORT_WORKER_OF";
 
 /// Tells a supervisor to die with the process that started it (`ringfort dev`).
 pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
+
+/// Of the last crash's reason, so that the whole fits into an alarm.
+const FALL_BACK_REASON_BYTES: usize = 300;
 
 /// Couriers that are on their way at once: each ends by itself after a while.
 const COURIERS: usize = 8;
@@ -64,10 +75,19 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
     let _as_long_as_this_runs = Beat::begin();
     loop {
         let over = match supervisor.one_life().await? {
+            // The previous release may read what this one takes for damage. That says too little to take the others back.
+            Life::Over(code)
+                if code == Exit::BadData.code()
+                    && fall_back(data, "could not read its data", supervisor.last_reason()) =>
+            {
+                None
+            }
             Life::Over(code) => Some(code),
             Life::Ended(Next::Again(pause)) => supervisor.rest(pause).await,
+            Life::Ended(Next::Rescue) if fall_back(data, CRASH_LOOP, supervisor.last_reason()) => None,
             Life::Ended(Next::Rescue) => supervisor.rescue().await,
         };
+        let over = over.or_else(|| supervisor.has_fallen_back().then_some(Exit::Switched.code()));
         if let Some(code) = over {
             if let Some(report) = supervisor.refused.take() {
                 refused_start::deliver_report(data, report).await;
@@ -153,7 +173,7 @@ impl Supervisor<'_> {
         let is_refused = is_first && matches!(life, Life::Over(code) if *code != Exit::BadData.code());
         let may_write = watched.holds() || matches!(life, Life::Ended(_)) && watched.may_write();
         let Some(mut report) = watched.report(status, asked_to_stop) else { return };
-        report.rescue = matches!(life, Life::Ended(Next::Rescue));
+        report.rescue = matches!(life, Life::Ended(Next::Rescue)) && !may_fall_back(self.data);
         if is_refused {
             self.refused = Some(report.clone());
         }
@@ -173,6 +193,15 @@ impl Supervisor<'_> {
             left.new.take().iter().for_each(|report| self.send_courier(report));
         }
         self.left = Some(left);
+    }
+
+    fn last_reason(&self) -> &str {
+        self.left.as_ref().map_or("no report could be made", |left| &left.end.reason)
+    }
+
+    /// Also by an operator's order in the rescue console. Only a launcher can start the other release.
+    fn has_fallen_back(&self) -> bool {
+        std::env::var_os(INSTALLED).is_some() && Slots::read(self.data).has_left(release::own())
     }
 
     /// The pause between two workers; the status to end with, where a stop is asked for.
@@ -252,6 +281,37 @@ impl Supervisor<'_> {
         };
         let _late = tokio::time::timeout(COURIER_BUDGET, all).await;
     }
+}
+
+/// A full disk is not the release's fault.
+fn may_fall_back(data: &Path) -> bool {
+    slots::way_back(data).is_some() && !DataLocation { data: data.to_owned(), reserve: 0 }.lacks_room()
+}
+
+/// Makes the previous release the next one, if the way back is open. `what` says what the release did, and `last` why its
+/// last start ended.
+#[must_use]
+pub fn fall_back(data: &Path, what: &str, last: &str) -> bool {
+    if !may_fall_back(data) {
+        return false;
+    }
+    match slots::fall_back(data, &format!("it {what} ({})", crash::line(last.to_owned(), FALL_BACK_REASON_BYTES))) {
+        Ok(Some(previous)) => {
+            tracing::error!(previous, last, "this release {what}; the previous one takes over");
+            true
+        }
+        Ok(None) => false,
+        Err(error) => {
+            tracing::error!(%error, "the previous release cannot be made the one that starts next");
+            false
+        }
+    }
+}
+
+/// Whether another start may help after a program ended so.
+#[must_use]
+pub fn is_crash(status: ExitStatus) -> bool {
+    final_code(status, false).is_none()
 }
 
 /// Whether it ended by what asks it to stop, before it could hear it.

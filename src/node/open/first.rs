@@ -3,18 +3,31 @@
 use std::time::Duration;
 
 use crate::open::NodeOpenError;
-use ringfort_base::{rng, time};
-use ringfort_control::consensus::Consensus as _;
+use ringfort_base::{release, rng, time};
+use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_proto::control;
 use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
 use ringfort_store::identity::Identity;
 
 /// How long a node that was let in waits for the cluster's state before it says why it does not come.
 const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
-/// The cluster's first command, where it was not given yet.
+/// The cluster's first commands, where they were not given yet. A new cluster has its release's format level at once.
 pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
+    let birth = birth(group, identity).await?;
+    if let Some(format) = Level::of(release::own()).format().filter(|_| !identity.born && !identity.joined) {
+        // Refused only if an older release began this first start; the first new feature raises the level then.
+        match group.propose(Command::RaiseLevel(format)).await {
+            Ok(_) | Err(ProposeError::Refused(_)) => {}
+            Err(error) => return Err(NodeOpenError::Begin(error)),
+        }
+    }
+    Ok(birth)
+}
+
+async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
     if let Some(birth) = group.state().birth.clone() {
         return Ok(birth);
     }

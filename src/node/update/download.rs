@@ -1,34 +1,41 @@
 //! The vendor's list of releases, where the site allows to ask for it: a static file beside the releases (`manifest` of
 //! self_update), through a proxy and with the site's own authority where they are named. What comes is checked like any file.
 
-use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self_update::backends::manifest::ManifestSource;
-use self_update::update::ReleaseSource;
+use self_update::backends::manifest::parse_manifest;
 use tokio::runtime::Handle;
 use ureq::config::Config;
 use ureq::http::Uri;
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{DefaultConnector, NextTimeout};
-use ureq::{Agent, Error, Proxy};
+use ureq::{Agent, Error, Proxy, ResponseExt};
 
 use crate::diagnostics::status::TARGET;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{redact, release};
-use ringfort_net::resolve;
+use ringfort_net::{resolve, roots};
 
-/// Where Linux systems keep the authorities that they trust.
-const SYSTEM_ROOTS: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 /// For a whole download over a slow line.
 const PATIENCE: Duration = Duration::from_secs(3600);
 const CONNECT_PATIENCE: Duration = Duration::from_secs(20);
+/// For the head of a response. A server that says nothing for so long will not answer.
+const RESPONSE_PATIENCE: Duration = Duration::from_secs(60);
+/// Thousands of releases fit.
+const LIST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Which releases of the vendor's list count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Channel {
+    Stable,
+    /// Also those such as `0.4.0-rc.1`.
+    PreReleases,
+}
 
 /// Where releases come from.
 #[derive(Debug, Clone, Default)]
@@ -45,23 +52,35 @@ impl Vendor {
     ///
     /// # Errors
     /// For people.
-    pub fn fetch(&self, than: &str, to: &Path) -> Result<Option<String>, String> {
-        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}; nothing was changed", self.url);
-        let agent = self.agent().map_err(|error| failed(&error))?;
-        let newest = ManifestSource::new(&self.url).ureq_agent(agent.clone()).get_latest_release();
-        let newest = newest.map_err(|error| failed(&error))?;
-        if !release::is_newer(newest.version(), than) {
+    pub fn fetch(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
+        // The libraries' messages quote addresses too.
+        let failed = |error: String| redact::addresses(&format!("{} failed: {error}; nothing was changed", self.url));
+        self.download(than, channel, to).map_err(failed)
+    }
+
+    fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
+        let agent = self.agent()?;
+        let get = |url: &str| {
+            let response = agent.get(url).call().map_err(words)?;
+            let status = response.status();
+            if status.is_success() { Ok(response) } else { Err(format!("{url} answers {status}")) }
+        };
+        let mut response = get(&self.url)?;
+        // File names are relative to where the list was found in the end. A query may have slashes.
+        let found_at = response.get_uri().to_string();
+        let list = response.body_mut().with_config().limit(LIST_BYTES_MAX).read_to_string().map_err(words)?;
+        let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default()).map_err(words)?;
+        let counts = |name: &str| {
+            release::is_newer(name, than) && (channel == Channel::PreReleases || !release::is_pre_release(name))
+        };
+        let releases = releases.iter().filter(|listed| counts(listed.version()));
+        let Some(newest) = releases.max_by(|one, other| release::compare(one.version(), other.version())) else {
             return Ok(None);
-        }
-        let of_this = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
-        let asset = of_this.ok_or_else(|| failed(&format!("release {} has no file for {TARGET}", newest.version())))?;
-        let mut answer = agent.get(asset.download_url()).call().map_err(|error| failed(&error))?;
-        if !answer.status().is_success() {
-            return Err(failed(&format!("{} answers {}", asset.download_url(), answer.status())));
-        }
-        // One byte more is too many, and not whole for whoever checks it.
-        let mut body = answer.body_mut().with_config().limit(RELEASE_FILE_BYTES_MAX).reader();
-        File::create(to).and_then(|mut file| io::copy(&mut body, &mut file)).map_err(|error| failed(&error))?;
+        };
+        let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
+        let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
+        let mut response = get(asset.download_url())?;
+        io::copy(&mut response.body_mut().with_config().limit(RELEASE_FILE_BYTES_MAX).reader(), to).map_err(words)?;
         Ok(Some(newest.version().to_owned()))
     }
 
@@ -83,11 +102,13 @@ impl Vendor {
     }
 
     fn agent(&self) -> Result<Agent, String> {
-        let pem = authorities(self.authorities.as_deref())?;
-        let roots = parse_pem(&pem).filter_map(|item| match item {
-            Ok(PemItem::Certificate(certificate)) => Some(certificate),
-            Ok(_) | Err(_) => None,
-        });
+        let roots = match roots::load(self.authorities.as_deref()) {
+            Ok(roots) => roots,
+            // Plain HTTP needs them only after a redirect.
+            Err(_missing) if self.url.starts_with("http://") => Vec::new(),
+            Err(error) => return Err(format!("{error}; name a file of them in `update_ca`")),
+        };
+        let roots = roots.iter().map(|root| Certificate::from_der(root).to_owned());
         let tls = TlsConfig::builder()
             .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .root_certs(RootCerts::Specific(Arc::new(roots.collect())));
@@ -97,20 +118,15 @@ impl Vendor {
             .proxy(proxy)
             .timeout_global(Some(PATIENCE))
             .timeout_connect(Some(CONNECT_PATIENCE))
+            .timeout_recv_response(Some(RESPONSE_PATIENCE))
             .http_status_as_error(false)
             .build();
         Ok(Agent::with_parts(config, DefaultConnector::default(), Names(Handle::current())))
     }
 }
 
-/// The authorities in this file, or those that the system trusts, as PEM.
-///
-/// # Errors
-/// For people.
-pub fn authorities(named: Option<&Path>) -> Result<Vec<u8>, String> {
-    let system = SYSTEM_ROOTS.iter().map(Path::new).filter(|_| named.is_none());
-    let pem = named.into_iter().chain(system).find_map(|path| std::fs::read(path).ok());
-    pem.ok_or_else(|| "the authorities to check the server by cannot be read: see `update_ca` and `mail_ca`".to_owned())
+fn words(error: impl ToString) -> String {
+    error.to_string()
 }
 
 /// Names without libc.

@@ -1,11 +1,12 @@
 //! What a machine does for an update: gets the release from another machine, has it look at this machine's files, restarts with
 //! it when its turn has come, and tells how that went. What comes next is decided by `proto::control::update`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::process;
 
@@ -13,6 +14,7 @@ use crate::access::Caller;
 use crate::cluster::survival;
 use crate::diagnostics::inside::procfs;
 use crate::diagnostics::supervisor::WORKER_OF;
+use crate::diagnostics::telemetry::Operation;
 use crate::error::NodeError;
 use crate::update::{about, io_error};
 use crate::{Node, worker};
@@ -30,6 +32,10 @@ use ringfort_store::slots::{Slots, Trial};
 
 /// Bytes of a release that one machine gives another at a time.
 const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
+/// The way back goes on without a machine that is missing for so long.
+const DOWN_AFTER: Duration = Duration::from_secs(15);
+/// The same for one that may be restarting for the rollout: as long as its start may take.
+const RESTART_MAX: Duration = Duration::from_secs(180);
 /// How long the way back stays open where nobody finishes an update.
 const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -59,20 +65,48 @@ fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration 
     Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
 }
 
+/// Since when this machine has missed each of the others.
+#[derive(Default)]
+struct Missing(BTreeMap<NodeId, Instant>);
+
+impl Missing {
+    /// Notes who is missing now, and returns those that are down.
+    fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
+        self.0.retain(|node, _| missing.contains(node));
+        let is_down = |node: &NodeId| {
+            let may_restart = matches!(rollout.machines.get(node), Some(Progress::Ready | Progress::Away));
+            self.0.entry(*node).or_insert_with(time::mono).elapsed()
+                >= if may_restart { RESTART_MAX } else { DOWN_AFTER }
+        };
+        missing.iter().copied().filter(is_down).collect()
+    }
+}
+
+/// The release that this machine could start in place of its own.
+fn previous_here(rollout: &Rollout, data: &Path) -> Option<String> {
+    let is_in_a_slot = |name: &str| release::is_newer(name, &installed()) && slots::program(data, name).exists();
+    rollout.previous(release::own()).filter(|name| *name == installed() || is_in_a_slot(name)).map(str::to_owned)
+}
+
 impl Node {
     /// Does this machine's part of updates until the node stops.
     pub async fn keep_updates(self) {
         let (data, began_ms, mut moved) = (self.0.data_dir.clone(), time::wall_ms(), self.control().moved());
         let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
+        let mut missing = Missing::default();
         while !self.is_draining() {
-            let pause = match self.go_on_updating(away_ms).await {
+            let pause = match self.go_on_updating(away_ms, &mut missing).await {
                 Ok(pause) => pause,
                 Err(error) => {
                     tracing::warn!(%error, "the update does not go on yet");
                     TICK
                 }
             };
+            if pause > TICK {
+                // Nobody looks during a rest.
+                missing = Missing::default();
+            }
             tokio::select! {
                 () = self.drained() => {}
                 () = tokio::time::sleep(pause) => {}
@@ -81,13 +115,25 @@ impl Node {
         }
     }
 
-    async fn go_on_updating(&self, away_ms: u64) -> Result<Duration, NodeError> {
+    async fn go_on_updating(&self, away_ms: u64, missing: &mut Missing) -> Result<Duration, NodeError> {
         let (state, me) = (self.state(), self.who().node);
         let Some(rollout) = &state.update.rollout else { return Ok(REST) };
         let data = self.0.data_dir.clone();
-        let wanted = rollout.release.clone();
-        let look = move || Ok::<_, NodeError>((Slots::read(&data), slots::program(&data, &wanted).exists()));
-        let (slots, is_there) = worker::block("reading which release runs", look).await?;
+        let wanted = rollout.clone();
+        let look = move || {
+            let is_there = slots::program(&data, &wanted.release).exists();
+            Ok::<_, NodeError>((Slots::read(&data), is_there, previous_here(&wanted, &data)))
+        };
+        let (slots, is_there, previous) = worker::block("reading which release runs", look).await?;
+        let has_previous = previous.is_some();
+        // The launcher writes the same file at the end of a probation.
+        if slots.previous != previous && slots.trial.is_none() {
+            self.decide(|slots| slots.previous = previous).await?;
+        }
+        let reached = self.reached();
+        let members = state.members.keys().copied().filter(|node| state.member(*node).is_some());
+        let away: BTreeSet<_> = members.filter(|node| !reached.contains(node)).collect();
+        let down = missing.down(&away, rollout);
         let refused = slots.refused.as_ref().filter(|refused| refused.release == rollout.release);
         let local = Local {
             running: release::own(),
@@ -95,9 +141,18 @@ impl Node {
             has_release: is_there || rollout.release == installed(),
             refused: refused.map(|refused| refused.reason.as_str()),
             is_well: self.cluster().is_serving() && self.has_met() && self.misses().is_empty(),
-            others_are_well: self.others_are_well(),
+            others_are_well: away.is_empty() && survival::is_synced(&state),
+            down: &down,
+            nobody_restarts: away == down,
+            has_previous,
         };
-        match rollout.next_action(me, &state.members, local) {
+        self.act(rollout.next_action(me, &state.members, local), rollout, away_ms).await
+    }
+
+    /// Returns how long to wait before the next look.
+    async fn act(&self, action: Action, rollout: &Rollout, away_ms: u64) -> Result<Duration, NodeError> {
+        let (state, me) = (self.state(), self.who().node);
+        match action {
             Action::Wait if rollout.is_complete(&state.members) => {
                 self.tidy_releases().await;
                 self.finish_in_time(rollout).await?;
@@ -107,15 +162,18 @@ impl Node {
             Action::Fetch if !self.get_ready(rollout).await? => return Ok(TICK),
             Action::Fetch => {}
             Action::Report(Progress::Ready) => {
+                self.decide(|slots| slots.refused = None).await?;
                 let progress = match self.rehearse(&rollout.release).await {
                     Ok(()) => Progress::Ready,
                     Err(reason) => Progress::Failed { reason },
                 };
-                self.decide(|slots| slots.refused = None).await?;
                 self.report(rollout, progress).await?;
             }
             Action::Report(Progress::Updated { .. }) => {
-                let failed = self.telemetry().counts().iter().filter_map(|counts| counts.classes.last()).sum();
+                // Without the 503s of `/readyz`, which the probation itself asks for.
+                let mut counts = Vec::from(self.telemetry().counts());
+                counts.remove(Operation::Other as usize);
+                let failed = counts.iter().filter_map(|counts| counts.classes.last()).sum();
                 let was_away = rollout.machines.get(&me) == Some(&Progress::Away);
                 let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
                 self.report(rollout, Progress::Updated { away_ms, failed }).await?;
@@ -132,15 +190,20 @@ impl Node {
                 self.0.updates.switches.send_replace(true);
                 self.drained().await;
             }
+            Action::FallBack { with } => {
+                let name = state.member(with).map_or("another machine", |member| &member.name);
+                let (data, reason) =
+                    (self.0.data_dir.clone(), format!("it followed {name}, where the release kept crashing"));
+                let fall_back = move || slots::fall_back(&data, &reason).map_err(io_error);
+                let Some(previous) = worker::block("deciding which release runs", fall_back).await? else {
+                    return Ok(TICK);
+                };
+                tracing::warn!(previous, with = name, "this machine goes back to the previous release");
+                self.0.updates.switches.send_replace(true);
+                self.drained().await;
+            }
         }
         Ok(Duration::ZERO)
-    }
-
-    /// All are there, and no data moves.
-    fn others_are_well(&self) -> bool {
-        let (state, reached) = (self.state(), self.reached());
-        let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-        there.all(|(node, _)| reached.contains(node)) && survival::is_synced(&state)
     }
 
     async fn decide(&self, change: impl FnOnce(&mut Slots) + Send + 'static) -> Result<(), NodeError> {
@@ -178,7 +241,9 @@ impl Node {
         let (state, data) = (self.state(), self.0.data_dir.clone());
         let tidy = move || {
             // What comes in is tidied by whoever takes it in.
+            let preview = state.waiting_release().map(|(preview, ..)| preview.release);
             let mut kept = vec![release::own(), "incoming"];
+            kept.extend(preview.as_deref());
             if let Some(rollout) = &state.update.rollout {
                 kept.push(&rollout.release);
                 if rollout.stage != Stage::Finished {
@@ -271,7 +336,8 @@ impl Node {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         let ended = tokio::time::timeout(REHEARSAL_PATIENCE, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
-        let ended = ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&error.to_string()))?;
+        let ended =
+            ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&not_started(&error)))?;
         if ended.status.success() {
             return Ok(());
         }
@@ -280,6 +346,16 @@ impl Node {
         let last = last.get(..REASON_BYTES_MAX).unwrap_or(last);
         Err(failed(&if last.is_empty() { ended.status.to_string() } else { last.to_owned() }))
     }
+}
+
+fn not_started(error: &std::io::Error) -> String {
+    if error.kind() != std::io::ErrorKind::PermissionDenied {
+        return error.to_string();
+    }
+    format!(
+        "{error}; releases run from the data directory, so mount it without `noexec`, or install this release by hand with \
+         `ringfort install`"
+    )
 }
 
 #[cfg(test)]

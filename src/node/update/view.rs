@@ -1,5 +1,7 @@
 //! An update as people and programs see it.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use crate::Node;
@@ -8,6 +10,7 @@ use ringfort_base::limits::PROBATION;
 use ringfort_base::{release, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::control::update::{Progress, Rollout, Stage};
 
 /// A restart with what comes before and after it, besides the probation.
@@ -20,6 +23,10 @@ pub struct UpdateView {
     pub release: &'static str,
     /// What is written, every machine of this release can read.
     pub formats: String,
+    /// The format level of the cluster.
+    pub level: u8,
+    /// The release that `rollback` can still bring back.
+    pub way_back: Option<String>,
     /// Whether the vendor can be asked for a newer one.
     pub asks_vendor: bool,
     pub update: Option<RolloutView>,
@@ -31,6 +38,10 @@ pub struct RolloutView {
     pub release: String,
     pub before: String,
     pub begun: String,
+    /// It leads back to an older release.
+    pub is_rollback: bool,
+    /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
+    pub is_preview: bool,
     /// `waiting`, `going`, `stopped`, `complete` or `finished`.
     pub state: &'static str,
     /// What the next machine waits for, for people.
@@ -61,26 +72,35 @@ impl Node {
     #[must_use]
     pub fn update_view(&self) -> UpdateView {
         let state = self.state();
+        let last = state.update.rollout.as_ref();
+        let update = match state.waiting_release() {
+            Some((Preview { release, file }, before, begun_ms)) => {
+                let (file, stage, machines) = (Some(file), Stage::Paused, BTreeMap::new());
+                let planned =
+                    Rollout { release, before, file, file_before: None, is_back: false, begun_ms, stage, machines };
+                Some(RolloutView { is_preview: true, ..view(&planned, &state) })
+            }
+            None => last.map(|rollout| view(rollout, &state)),
+        };
         UpdateView {
             release: release::own(),
             formats: state.agreed_release().to_owned(),
+            level: state.level().0,
+            way_back: last
+                .filter(|last| !last.is_back)
+                .and_then(|last| last.previous(&last.release))
+                .map(str::to_owned),
             asks_vendor: self.0.updates.options.vendor.is_some(),
-            update: state
-                .update
-                .rollout
-                .as_ref()
-                .map(|rollout| RolloutView { waits_for: self.waits_for(&state), ..view(rollout, &state) }),
+            update: update.map(|update| RolloutView { waits_for: self.waits_for(&state), ..update }),
         }
     }
-}
 
-impl Node {
     fn waits_for(&self, state: &State) -> Option<String> {
         let reached = self.reached();
         let missing =
             state.members.iter().find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
         let moves = (!survival::is_synced(state)).then(|| "data that is being copied".to_owned());
-        missing.map(|(_, member)| format!("machine {}, which is not there", member.name)).or(moves)
+        missing.map(|(_, member)| format!("machine {}, which does not answer", member.name)).or(moves)
     }
 }
 
@@ -121,6 +141,8 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         release: rollout.release.clone(),
         before: rollout.before.clone(),
         begun: time::rfc3339(rollout.begun_ms),
+        is_rollback: rollout.is_back,
+        is_preview: false,
         state,
         waits_for: None,
         seconds_left: left * (PROBATION.as_secs() + RESTART_S),

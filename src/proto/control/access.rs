@@ -42,6 +42,7 @@ impl State {
             | Command::Recovered { .. }
             | Command::Update(_)
             | Command::Task(_)
+            | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };
         let mut admins = self.users.iter().filter(|(_, user)| user.is_admin()).map(|(admin, _)| admin);

@@ -59,6 +59,9 @@ impl Command {
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
+            Self::RaiseLevel(format) => {
+                format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
+            }
         }
     }
 
@@ -93,7 +96,8 @@ impl Command {
             | Self::RemoveSession { .. }
             | Self::Note
             | Self::Update(_)
-            | Self::Task(_) => false,
+            | Self::Task(_)
+            | Self::RaiseLevel(_) => false,
         }
     }
 }

@@ -349,6 +349,7 @@ impl State {
         check_name(&zone)?;
         check_weight(weight)?;
         check_places(&addresses, url.as_deref(), &release)?;
+        self.check_release(&release)?;
         let node = NodeId(self.next_node);
         self.next_node += 1;
         let mut replaces = None;
@@ -402,6 +403,7 @@ impl State {
     pub(super) fn announce(&mut self, node: NodeId, announcement: Announcement) -> Result<Applied, Refused> {
         let Announcement { addresses, url, release, name } = announcement;
         check_places(&addresses, url.as_deref(), &release)?;
+        self.check_release(&release)?;
         if let Some(name) = &name {
             check_node_name(name)?;
             let taken = |(id, member): (&NodeId, &Member)| *id != node && member.name == *name;

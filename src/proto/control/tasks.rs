@@ -1,16 +1,12 @@
-//! Tasks within the control state: their ledger's bucket, and a stored form that older releases read until tasks are used.
-
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+//! Tasks within the control state: their first use, and their ledger's bucket.
 
 use crate::control::members::MemberState;
-use crate::control::update::Update;
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::Definition;
 use crate::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
 use crate::tasks::{TaskError, ledger};
 use ringfort_base::limits::LEDGER_TTL_MS;
 use ringfort_base::release;
-use ringfort_base::shared::Shared;
 
 /// The first release that knows these commands.
 const FIRST: &str = "0.2.0";
@@ -42,37 +38,4 @@ impl State {
         }
         Ok(applied)
     }
-}
-
-/// The fields up to `update`, as derived.
-struct Head<'s>(&'s State);
-
-impl Serialize for Head<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        State::serialize(self.0, to)
-    }
-}
-
-impl Serialize for State {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if !self.tasks.is_used() {
-            Head(self).serialize(to)
-        } else if self.update == Update::default() {
-            // An empty `update` may be left out only where nothing follows it.
-            (Head(self), &self.update, &self.tasks).serialize(to)
-        } else {
-            (Head(self), &self.tasks).serialize(to)
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for State {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Self::deserialize(from)
-    }
-}
-
-/// A state that ends before its tasks has none. A damaged one has failed its checksum before.
-pub(super) fn or_none<'de, D: Deserializer<'de>>(from: D) -> Result<Shared<Tasks>, D::Error> {
-    Ok(Shared::deserialize(from).unwrap_or_default())
 }

@@ -2,24 +2,33 @@
 //! next step ([`Rollout::next_action`]). So the rollout continues whichever machine dies.
 //!
 //! Invariants:
-//! - Only one machine is away at a time.
+//! - Only one machine is away at a time. The way back does not wait for one that is down.
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
+//!
+//! Two releases apply these commands side by side, and replay each other's log. So a rule of [`State::update`] may change
+//! only together with the format level. A rule of [`Rollout::next_action`] may change in any release.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
+use crate::control::format::Level;
 use crate::control::members::{Member, MemberState};
 use crate::control::{Applied, Refused, State};
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
+
+pub mod preview;
 
 #[cfg(test)]
 mod tests;
 
 /// The first release that can be updated this way: those before it know none of these commands.
 const FIRST: &str = "0.2.0";
+
+/// Is part of the reason of a machine that went back by itself. Later releases look for it, so it must not change.
+pub const CRASH_LOOP: &str = "crashed at every start";
 
 /// What is known of updates.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -77,7 +86,7 @@ pub enum Progress {
         /// Requests that it answered with an error since.
         failed: u64,
     },
-    /// It runs what it ran before.
+    /// It runs the previous release.
     Failed { reason: String },
 }
 
@@ -110,7 +119,7 @@ pub enum UpdateCommand {
 }
 
 /// How an update stands on a machine itself.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub struct Local<'a> {
     /// The release that runs.
     pub running: &'a str,
@@ -124,6 +133,12 @@ pub struct Local<'a> {
     pub is_well: bool,
     /// All other machines are there and well.
     pub others_are_well: bool,
+    /// Machines that have been away for longer than a restart takes.
+    pub down: &'a BTreeSet<NodeId>,
+    /// Every other machine is there, or down.
+    pub nobody_restarts: bool,
+    /// It still has the previous release.
+    pub has_previous: bool,
 }
 
 /// What a machine does next.
@@ -134,6 +149,18 @@ pub enum Action {
     Report(Progress),
     /// Restart with the release.
     Switch,
+    /// Restart with the previous release, because the new one crashed at every start on that machine.
+    FallBack {
+        with: NodeId,
+    },
+}
+
+impl Update {
+    /// The releases that machines may yet switch to.
+    pub fn open_releases(&self) -> impl Iterator<Item = &str> {
+        let open = self.rollout.iter().filter(|rollout| rollout.stage != Stage::Finished);
+        open.flat_map(|rollout| [rollout.before.as_str(), rollout.release.as_str()])
+    }
 }
 
 impl Rollout {
@@ -143,15 +170,45 @@ impl Rollout {
         let goes_back = self.stage != Stage::Finished && local.running == self.before;
         // Somebody may have installed a newer one by hand.
         let is_done = !goes_back && !release::is_newer(&self.release, local.running);
+        // Machines leave a bad release in the order of their ids. Each announces its release when it is back.
+        let leaves_next = || {
+            let runs_it = |(id, member): &(&NodeId, &Member)| {
+                let is_out = local.down.contains(id) || matches!(self.machines.get(id), Some(Progress::Failed { .. }));
+                member.state != MemberState::Removed && member.release == local.running && !is_out
+            };
+            let is_first = members.iter().find(runs_it).is_some_and(|(id, _)| *id == node);
+            is_first && local.is_well && local.nobody_restarts && self.previous(local.running).is_some()
+        };
         match self.machines.get(&node) {
             Some(Progress::Failed { .. }) => Action::Wait,
-            Some(Progress::Updated { .. }) if is_done => Action::Wait,
+            Some(Progress::Updated { .. }) if is_done => match self.crash_loop(members) {
+                Some(_) if !local.has_previous && self.previous(local.running).is_some() => {
+                    Action::Report(Progress::Failed {
+                        reason: format!("it does not have {} to go back to", self.before),
+                    })
+                }
+                Some(with) if local.others_are_well && leaves_next() => Action::FallBack { with },
+                Some(_) | None => Action::Wait,
+            },
             _ if is_done && (local.on_probation || !local.is_well) => Action::Wait,
             _ if is_done => Action::Report(Progress::Updated { away_ms: 0, failed: 0 }),
             Some(Progress::Away) => match local.refused {
                 Some(reason) => Action::Report(Progress::Failed { reason: reason.to_owned() }),
                 None => Action::Switch,
             },
+            Some(Progress::Updated { .. } | Progress::Ready) if let Some(reason) = local.refused => {
+                Action::Report(Progress::Failed { reason: reason.to_owned() })
+            }
+            // The state would give it no turn before the others are ready.
+            Some(Progress::Ready)
+                if local.has_release && self.is_back && self.stage == Stage::Going && !local.down.is_empty() =>
+            {
+                if leaves_next() {
+                    Action::Switch
+                } else {
+                    Action::Wait
+                }
+            }
             Some(Progress::Ready) if local.has_release => {
                 let may_go = self.next_machine(members) == Some(node) && local.is_well && local.others_are_well;
                 if may_go { Action::Report(Progress::Away) } else { Action::Wait }
@@ -161,6 +218,21 @@ impl Rollout {
             _ if self.stage == Stage::Finished && self.file.is_none() => Action::Wait,
             _ => Action::Fetch,
         }
+    }
+
+    /// The release that a machine which runs `running` may go back to.
+    #[must_use]
+    pub fn previous(&self, running: &str) -> Option<&str> {
+        let (newer, older) = if self.is_back { (&self.before, &self.release) } else { (&self.release, &self.before) };
+        (self.stage != Stage::Finished && running == newer).then_some(older)
+    }
+
+    /// A machine that the release took down after its test, and on which the previous release runs again.
+    fn crash_loop(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
+        let is_there = |node| members.get(node).is_some_and(|member| member.state != MemberState::Removed);
+        let crashed =
+            |progress: &Progress| matches!(progress, Progress::Failed { reason } if reason.contains(CRASH_LOOP));
+        self.machines.iter().find(|(node, progress)| is_there(*node) && crashed(progress)).map(|(node, _)| *node)
     }
 
     /// Whose turn it is: the first that is not updated, when all others are ready or updated.
@@ -196,9 +268,7 @@ impl State {
     #[must_use]
     pub fn agreed_release(&self) -> &str {
         let members = self.members.values().filter(|member| member.state != MemberState::Removed);
-        let rollout = self.update.rollout.as_ref().filter(|rollout| rollout.stage != Stage::Finished);
-        let back = rollout.map(|rollout| rollout.before.as_str());
-        let all = members.map(|member| member.release.as_str()).chain(back);
+        let all = members.map(|member| member.release.as_str()).chain(self.update.open_releases());
         all.min_by(|one, other| release::compare(one, other)).unwrap_or_default()
     }
 
@@ -249,6 +319,20 @@ impl State {
     }
 
     fn offer(&mut self, release: String, file: ReleaseFile, at_ms: u64, waits: bool) -> Result<Applied, Refused> {
+        let Some(before) = self.check_offer(&release, file, self.level())? else { return Ok(Applied::Unchanged) };
+        let stage = if waits { Stage::Paused } else { Stage::Going };
+        let file_before = self.update.rollout.as_ref().filter(|last| last.release == before).and_then(|last| last.file);
+        let (file, machines) = (Some(file), BTreeMap::new());
+        let rollout = Rollout { release, before, file, file_before, is_back: false, begun_ms: at_ms, stage, machines };
+        self.update.rollout = Some(rollout);
+        Ok(Applied::Made)
+    }
+
+    /// The release that an update to this one would start from, by the rules of `level`. None: it is under way already.
+    ///
+    /// # Errors
+    /// Why there can be no such update now.
+    pub fn check_offer(&self, release: &str, file: ReleaseFile, level: Level) -> Result<Option<String>, Refused> {
         let members = || self.members.values().filter(|member| member.state != MemberState::Removed);
         if let Some(old) = members().find(|member| release::is_newer(FIRST, &member.release)) {
             let (name, runs) = (&old.name, &old.release);
@@ -261,7 +345,7 @@ impl State {
         if let Some(last) = last.filter(|last| last.stage != Stage::Finished && !last.is_complete(&self.members)) {
             // A machine may have lost the file before another one had it.
             if last.release == release && last.file == Some(file) {
-                return Ok(Applied::Unchanged);
+                return Ok(None);
             }
             let under_way = &last.release;
             return Err(Refused::Update(format!(
@@ -270,21 +354,17 @@ impl State {
         }
         let running = members().map(|member| member.release.as_str());
         let before = running.max_by(|one, other| release::compare(one, other)).unwrap_or_default().to_owned();
-        if !release::is_newer(&release, &before) {
+        if !release::is_newer(release, &before) {
             return Err(Refused::Update(format!("{release} is no update: release {before} runs here")));
         }
-        if release::is_newer(&self.update.newest, &release) {
+        // From level 1 on, a fix to the old line may follow the rollback of a newer release.
+        if level < Level::ONE && release::is_newer(&self.update.newest, release) {
             let newest = &self.update.newest;
             return Err(Refused::Update(format!(
                 "{release} is too old: this cluster has run release {newest} already"
             )));
         }
-        let stage = if waits { Stage::Paused } else { Stage::Going };
-        let file_before = last.filter(|last| last.release == before).and_then(|last| last.file);
-        let (file, machines) = (Some(file), BTreeMap::new());
-        let rollout = Rollout { release, before, file, file_before, is_back: false, begun_ms: at_ms, stage, machines };
-        self.update.rollout = Some(rollout);
-        Ok(Applied::Made)
+        Ok(Some(before))
     }
 }
 
@@ -293,7 +373,7 @@ impl UpdateCommand {
     pub(super) fn in_words(&self) -> String {
         match self {
             Self::Offer { release, waits: true, .. } => format!("offers release {release}"),
-            Self::Offer { release, waits: false, .. } => format!("begins the update to release {release}"),
+            Self::Offer { release, waits: false, .. } => format!("{}{release}", preview::BEGINS),
             Self::Pause => "pauses the update".to_owned(),
             Self::Resume => "lets the update go on".to_owned(),
             Self::RollBack { .. } => "rolls the update back".to_owned(),
@@ -305,20 +385,5 @@ impl UpdateCommand {
             }
             Self::Report { progress: Progress::Failed { reason }, .. } => format!("gives the release up: {reason}"),
         }
-    }
-}
-
-/// A field at the end of a stored state, not written before there was an update: releases that know of none read the state then.
-pub(super) mod at_the_end {
-    use super::{Deserialize, Deserializer, Serialize, Serializer, Update};
-
-    pub fn serialize<S: Serializer>(update: &Update, to: S) -> Result<S::Ok, S::Error> {
-        // In postcard nothing takes no bytes.
-        if *update == Update::default() { to.serialize_unit() } else { update.serialize(to) }
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Update, D::Error> {
-        // What is damaged has failed its checksum before.
-        Ok(Update::deserialize(from).unwrap_or_default())
     }
 }

@@ -157,8 +157,8 @@ const SEND: Step = step(
     "ringfort crashes export ID > crash.json",
 );
 const RELEASE: Step = step(
-    "If it began with a new release, put the one of before back; data is not touched by that.",
-    "ringfort version",
+    "If it began with an update that is not finished, go back to the previous release; stored data stays.",
+    "ringfort rescue --back",
 );
 const LOOK: Step = step("Have everything stored read and checked; nothing is changed by it.", "ringfort doctor");
 const AGAIN: Step = step("Then start it again at once.", "ringfort rescue --again");

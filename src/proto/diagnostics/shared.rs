@@ -5,7 +5,6 @@
 use serde::Serialize;
 
 use crate::control::State;
-use crate::control::update::Update;
 
 mod pieces;
 
@@ -167,7 +166,12 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         pause,
         update,
         tasks,
+        sections,
     } = state;
+    let of_tasks = if tasks.is_used() { bytes(tasks) } else { 0 };
+    // Which of these parts are stored depends on the others.
+    let end = State { update: update.clone(), tasks: tasks.clone(), sections: sections.clone(), ..State::default() };
+    let of_updates = bytes(&end) - bytes(&State::default()) - of_tasks;
     let held = |entries: usize, bytes: u64| Held { entries: entries as u64, bytes };
     vec![
         (Id::Identity, held(usize::from(birth.is_some()), bytes(&(birth, generation)))),
@@ -178,13 +182,10 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Members, held(members.len(), bytes(&(members, next_node, partings)))),
         (Id::Layout, held(layout.assignments().count(), bytes(&(layout, gone)))),
         (Id::Plan, held(usize::from(staged.is_some()), bytes(&(staged, next_plan)))),
-        (
-            Id::Settings,
-            held(2, bytes(&(layout_commit, pause)) + if *update == Update::default() { 0 } else { bytes(update) }),
-        ),
+        (Id::Settings, held(2, bytes(&(layout_commit, pause)) + of_updates)),
         (Id::Invites, held(invites.len(), bytes(&(invites, next_invite)))),
         (Id::Audit, held(audit.entries().count() + access_audit.entries().count(), bytes(&(audit, access_audit)))),
-        (Id::Tasks, held(tasks.all.len(), if tasks.is_used() { bytes(tasks) } else { 0 })),
+        (Id::Tasks, held(tasks.all.len(), of_tasks)),
     ]
 }
 

@@ -104,10 +104,9 @@ impl Node {
         let rollout = state.update.rollout.as_ref()?;
         let Some(Progress::Failed { reason }) = rollout.machines.get(&self.who().node) else { return None };
         let release = &rollout.release;
-        let cause = format!(
-            "It did not take release {release}, and runs what it ran: {reason}. No further machine is updated. Stored data is \
-             safe."
-        );
+        let own = release::own();
+        let cause =
+            format!("The update to {release} has stopped here: {reason}. The machine runs {own}. Stored data is safe.");
         let to_do = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
                      back on all machines.";
         Some(Finding::new(Code::UpdateFailed, self.me(), cause, to_do))

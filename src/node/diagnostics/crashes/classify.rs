@@ -151,7 +151,7 @@ fn waits_for_its_disk(thread: &str) -> Option<&str> {
 }
 
 /// A line as it would be without a terminal, which shows levels in colours.
-fn plain(line: &str) -> String {
+pub(super) fn plain(line: &str) -> String {
     let mut plain = String::new();
     let mut rest = line;
     while let Some((before, after)) = rest.split_once('\u{1b}') {

@@ -101,7 +101,7 @@ impl Examining<'_, '_> {
             Ok(None) => None,
             Err(error) => {
                 self.done(Check::fail("identity", error.to_string()));
-                None
+                return Vec::new();
             }
         };
         if !identity.as_ref().is_some_and(|identity| identity.born) {

@@ -27,7 +27,7 @@ use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
 use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
 use ringfort_store::space::Space;
-use ringfort_store::{data_dir, identity, space};
+use ringfort_store::{data_dir, identity, slots, space};
 
 /// Lines of the log on the first page and at a terminal.
 const RESCUE_LOG_LINES: usize = 20;
@@ -102,6 +102,8 @@ pub struct Overview {
     pub name: String,
     /// Of the software that tells this.
     pub release: &'static str,
+    /// The release that this machine can go back to.
+    pub way_back: Option<String>,
     /// The commit that was built.
     pub build: &'static str,
     /// Ends in a row, each soon after its start; 0 where nobody counts.
@@ -133,6 +135,17 @@ impl DataLocation {
         self.overview(None)
     }
 
+    /// Makes the previous release the one that starts next, and returns it.
+    ///
+    /// # Errors
+    /// There is no way back, or it cannot be written down.
+    pub fn go_back(&self) -> Result<String, NodeError> {
+        let chosen = slots::fall_back(&self.data, "an operator took this machine back");
+        let closed = "this machine has no previous release to go back to; nothing was changed";
+        let chosen = chosen.map_err(|source| NodeError::Io { doing: "choosing the previous release", source })?;
+        chosen.ok_or_else(|| NodeError::Unsuitable(closed.to_owned()))
+    }
+
     pub(super) fn overview(&self, told: Option<&RescueHandover>) -> Overview {
         let dir = self.data.join("identity");
         let who = identity::read(&dir).ok().flatten();
@@ -159,6 +172,7 @@ impl DataLocation {
             state: if told.is_some() { State::Rescue } else { State::Stopped },
             node,
             release: release::own(),
+            way_back: slots::way_back(&self.data),
             build: env!("RINGFORT_COMMIT"),
             ends: told.map_or(0, |told| told.ends),
             since: told.map(|told| time::rfc3339(told.since_ms)),
@@ -204,7 +218,7 @@ impl DataLocation {
         })
     }
 
-    fn lacks_room(&self) -> bool {
+    pub(crate) fn lacks_room(&self) -> bool {
         space::look(&self.data).is_ok_and(|space| space.is_short(self.room_needed(space)))
     }
 

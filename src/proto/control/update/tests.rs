@@ -1,9 +1,13 @@
 //! Machines that each look at the state alone: what comes out for the cluster, whoever stops wherever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::access::audit::{By, Via};
+use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Announcement, Change};
+use crate::control::update::CRASH_LOOP;
+use crate::control::update::preview::Preview;
 use crate::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, Update, UpdateCommand};
 use crate::control::{Applied, Command, Refused, State};
 use ringfort_base::codec;
@@ -25,6 +29,7 @@ struct Site {
     /// Releases that fail on this machine.
     bad: Option<(NodeId, &'static str)>,
     away_at_most: usize,
+    down: BTreeSet<NodeId>,
 }
 
 fn apply(state: &mut State, command: UpdateCommand) -> Result<Applied, Refused> {
@@ -45,7 +50,7 @@ impl Site {
         }
         let machine = Machine { running: "0.2.0".to_owned(), has: vec!["0.2.0".to_owned()], refused: None };
         let machines = [1, 2, 3].map(|node| (NodeId(node), machine.clone())).into();
-        let mut site = Self { state, machines, bad: None, away_at_most: 0 };
+        let mut site = Self { state, machines, bad: None, away_at_most: 0, down: BTreeSet::new() };
         site.announce();
         site
     }
@@ -61,17 +66,20 @@ impl Site {
 
     /// One machine does what comes next for it, unless it loses power before it is done.
     fn step(&mut self, node: NodeId, loses_power: bool) {
-        let Some(rollout) = self.state.update.rollout.clone() else { return };
+        let Some(rollout) = self.state.update.rollout.clone().filter(|_| !self.down.contains(&node)) else { return };
         let away = |of: &NodeId| matches!(rollout.machines.get(of), Some(Progress::Away));
-        let others_are_well = !self.machines.keys().any(|other| *other != node && away(other));
+        let others_are_well = self.down.is_empty() && !self.machines.keys().any(|other| *other != node && away(other));
         let machine = self.machines.get_mut(&node).unwrap();
         let local = Local {
             running: &machine.running,
             on_probation: false,
             has_release: machine.has.contains(&rollout.release),
-            refused: machine.refused.as_deref(),
+            refused: machine.refused.as_deref().filter(|_| !rollout.is_back),
             is_well: true,
             others_are_well,
+            down: &self.down,
+            nobody_restarts: true,
+            has_previous: true,
         };
         let action = rollout.next_action(node, &self.state.members, local);
         if loses_power {
@@ -82,12 +90,16 @@ impl Site {
             Action::Fetch => machine.has.push(rollout.release.clone()),
             // Refused where another one was faster.
             Action::Report(progress) => {
+                machine.refused.take_if(|_| progress == Progress::Ready);
                 drop(apply(&mut self.state, UpdateCommand::Report { node, of_ms: rollout.begun_ms, progress }))
             }
             Action::Switch if self.bad == Some((node, rollout.release.as_str())) => {
                 machine.refused = Some("bad".to_owned())
             }
             Action::Switch => machine.running.clone_from(&rollout.release),
+            Action::FallBack { .. } => {
+                (machine.running, machine.refused) = (rollout.before.clone(), Some("with another".to_owned()))
+            }
         }
         let away = self.state.update.rollout.iter().flat_map(|rollout| rollout.machines.values());
         self.away_at_most = self.away_at_most.max(away.filter(|progress| **progress == Progress::Away).count());
@@ -218,4 +230,76 @@ fn an_update_is_stored_in_these_bytes() {
         assert!(codec::hex(&sealed).starts_with(&golden), "{}", codec::hex(&sealed));
         assert_eq!(codec::unseal::<Update>(1, b"update", &sealed), Ok(update));
     }
+}
+
+fn updated_site() -> Site {
+    let mut site = Site::of_three();
+    apply(&mut site.state, offer("0.3.0")).unwrap();
+    site.run(1);
+    assert_eq!(site.running(), ["0.3.0"; 3]);
+    site
+}
+
+#[test]
+fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
+    for draw in 0..50 {
+        let mut site = updated_site();
+        let machine = site.machines.get_mut(&NodeId(2)).unwrap();
+        (machine.running, machine.refused) = ("0.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
+        site.announce();
+        // A machine announces its release at the end of a run.
+        site.run(draw);
+        assert_eq!(site.running(), ["0.2.0", "0.2.0", "0.3.0"]);
+        site.run(draw);
+        assert_eq!(site.running(), ["0.2.0"; 3]);
+        let rollout = site.state.update.rollout.as_ref().unwrap();
+        assert!(rollout.machines.values().all(|progress| matches!(progress, Progress::Failed { .. })));
+        apply(&mut site.state, UpdateCommand::Resume).unwrap();
+        site.run(draw);
+        assert_eq!(site.running(), ["0.3.0"; 3]);
+    }
+}
+
+#[test]
+fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_returns() {
+    for draw in 0..50 {
+        let mut site = updated_site();
+        site.down.insert(NodeId(1));
+        apply(&mut site.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
+        site.run(draw);
+        assert_eq!(site.running(), ["0.3.0", "0.2.0", "0.3.0"]);
+        site.run(draw);
+        assert_eq!(site.running(), ["0.3.0", "0.2.0", "0.2.0"]);
+        site.down.clear();
+        site.run(draw);
+        assert_eq!(site.running(), ["0.2.0"; 3]);
+        assert_eq!(site.state.update.rollout.unwrap().stage, Stage::Finished);
+    }
+}
+
+#[test]
+fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
+    let mut state = updated_site().state;
+    let (update, preview) = (state.update.clone(), Preview { release: "0.5.0".to_owned(), file: FILE });
+    let order = |state: &mut State, what: String, command: Command| {
+        let by = By { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
+        state.apply(Command::Ordered { by, what, command: Box::new(command) }).unwrap();
+    };
+    order(&mut state, preview.in_words(), Command::Note);
+    assert_eq!(state.waiting_release(), Some((preview.clone(), "0.3.0".to_owned(), 7)));
+    order(&mut state, preview.cancelled_in_words(), Command::Note);
+    assert_eq!((state.waiting_release(), &state.update), (None, &update));
+    order(&mut state, preview.in_words(), Command::Note);
+    order(&mut state, offer("0.5.0").in_words(), Command::Update(offer("0.5.0")));
+    assert_eq!(state.waiting_release(), None);
+}
+
+#[test]
+fn from_level_one_a_fix_may_follow_the_rollback_of_a_newer_release() {
+    let mut state = updated_site().state;
+    apply(&mut state, UpdateCommand::Finish).unwrap();
+    state.update.newest = "0.6.0".to_owned();
+    assert!(apply(&mut state, offer("0.5.0")).unwrap_err().to_string().contains("too old"));
+    state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();
+    assert_eq!(apply(&mut state, offer("0.5.0")), Ok(Applied::Made));
 }

@@ -1,0 +1,72 @@
+//! The last output of a release that the launcher started. A release that dies as a whole leaves nothing else for a crash
+//! report.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
+use std::path::Path;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::process::Command;
+use tokio::sync::oneshot;
+
+use ringfort_node::diagnostics::crashes::whole_program;
+use ringfort_node::diagnostics::logs;
+
+const LINES_KEPT: usize = 50;
+/// A longer line counts as several.
+const LINE_BYTES_MAX: u64 = 4096;
+/// How long the rest of the output may take. A child of the release may keep the pipe open.
+const END_WAIT: Duration = Duration::from_millis(500);
+
+/// Passes a release's standard error on, and keeps its end.
+pub struct Output {
+    lines: Arc<Mutex<VecDeque<String>>>,
+    ended: oneshot::Receiver<()>,
+}
+
+impl Output {
+    /// Takes over the command's standard error. Without a pipe or a thread it leaves the command as it is.
+    pub fn of(command: &mut Command) -> Self {
+        let (lines, (end, ended)) = (Arc::default(), oneshot::channel());
+        let kept = Arc::clone(&lines);
+        let piped = io::pipe().and_then(|(reader, writer)| {
+            std::thread::Builder::new().name("output".to_owned()).spawn(move || {
+                pass_on(reader, &kept);
+                drop(end);
+            })?;
+            Ok(writer)
+        });
+        if let Ok(writer) = piped {
+            command.envs(logs::journal_through(&writer)).stderr(writer);
+        }
+        Self { lines, ended }
+    }
+
+    /// Waits for the rest of it.
+    pub async fn end(&mut self) {
+        let _still_open = tokio::time::timeout(END_WAIT, &mut self.ended).await;
+    }
+
+    /// Keeps a crash report with it, and returns the report's reason.
+    pub fn report(&self, data: &Path, release: &str, status: ExitStatus, lived: Duration) -> String {
+        whole_program::report(data, release, status, lived, self.lines.lock().iter().cloned().collect())
+    }
+}
+
+fn pass_on(reader: PipeReader, kept: &Mutex<VecDeque<String>>) {
+    let (mut reader, mut line) = (BufReader::new(reader), Vec::new());
+    while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {
+        {
+            let mut kept = kept.lock();
+            if kept.len() == LINES_KEPT {
+                kept.pop_front();
+            }
+            kept.push_back(String::from_utf8_lossy(&line).trim_end().to_owned());
+        }
+        let _closed = io::stderr().write_all(&line);
+        line.clear();
+    }
+}

@@ -1,0 +1,147 @@
+//! The format level says which commands, bucket kinds, records and peer messages a cluster may use. It only rises, and
+//! only when no machine runs a release below it or can go back to one.
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::members::MemberState;
+use crate::control::{Applied, Command, Refused, State};
+use crate::kv::bucket::Kind;
+use ringfort_base::release;
+
+#[cfg(test)]
+mod tests;
+
+/// A set of formats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+pub struct Level(pub u8);
+
+/// The first release of each level above the base, in order.
+const FIRST_RELEASES: [&str; 1] = ["0.3.0"];
+
+impl Level {
+    /// All that release 0.2.0 reads.
+    pub const BASE: Self = Self(0);
+    /// All that release 0.3.0 adds.
+    pub const ONE: Self = Self(1);
+    /// The highest that this program reads.
+    pub const NEWEST: Self = Self::ONE;
+
+    /// The highest that a release reads, as far as this program knows.
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        let reached = (1..=u8::MAX).zip(FIRST_RELEASES).filter(|(_, first)| !release::is_newer(first, name));
+        Self(reached.map(|(level, _)| level).max().unwrap_or(0))
+    }
+
+    /// This level with its first release; none for the base.
+    #[must_use]
+    pub fn format(self) -> Option<Format> {
+        let first = FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?)?;
+        Some(Format { level: self, release: (*first).to_owned() })
+    }
+}
+
+/// A level as it is stored. It names its release, so that an older program can say what it needs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Format {
+    pub level: Level,
+    pub release: String,
+}
+
+impl Command {
+    /// The level that the cluster must have before this command enters its log.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Ordered { command, .. } => command.level(),
+            Self::PutBucket { definition, .. } => match definition.kind {
+                Kind::Lww | Kind::Siblings => Level::BASE,
+            },
+            // It has its own gate: `State::check_raise`.
+            Self::RaiseLevel(_) => Level::BASE,
+            Self::Begin(_)
+            | Self::RemoveBucket { .. }
+            | Self::SetColumns { .. }
+            | Self::AddToken(_)
+            | Self::RemoveToken { .. }
+            | Self::PutUser { .. }
+            | Self::RemoveUser { .. }
+            | Self::AddFirstUser { .. }
+            | Self::SetScopes { .. }
+            | Self::AddSession { .. }
+            | Self::RemoveSession { .. }
+            | Self::Note
+            | Self::SetPassword { .. }
+            | Self::SignIn { .. }
+            | Self::ChangePassword { .. }
+            | Self::NoteAccess
+            | Self::Cluster(_)
+            | Self::Recovered { .. }
+            | Self::Update(_)
+            | Self::Task(_) => Level::BASE,
+        }
+    }
+
+    /// The format to which this command raises the cluster.
+    #[must_use]
+    pub fn raises_to(&self) -> Option<&Format> {
+        if let Self::Ordered { command, .. } = self {
+            return command.raises_to();
+        }
+        if let Self::RaiseLevel(format) = self { Some(format) } else { None }
+    }
+}
+
+impl State {
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.sections.format.as_ref().map_or(Level::BASE, |format| format.level)
+    }
+
+    /// # Errors
+    /// [`Refused::Level`] while a machine runs an older release, or a rollback could bring one back.
+    pub fn check_raise(&self, format: &Format) -> Result<(), Refused> {
+        let is_older = |name: &str| release::is_newer(&format.release, name);
+        let refuse = |why: String| Err(Refused::Level(format!("this needs release {}, but {why}", format.release)));
+        let members: Vec<_> = self.members.values().filter(|member| member.state != MemberState::Removed).collect();
+        // A founder raises the level before it has announced its release.
+        let has_told = |name: &str| !name.is_empty() || members.len() > 1;
+        if let Some(old) = members.iter().find(|member| has_told(&member.release) && is_older(&member.release)) {
+            let (name, runs) = (&old.name, &old.release);
+            return refuse(format!("{name} still runs {runs}; update all machines, then run `ringfort update finish`"));
+        }
+        match self.update.open_releases().find(|name| is_older(name)) {
+            Some(old) => refuse(format!("the cluster can still go back to {old}; run `ringfort update finish` first")),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn raise_level(&mut self, format: Format) -> Result<Applied, Refused> {
+        if format.level <= self.level() {
+            return Ok(Applied::Unchanged);
+        }
+        self.check_raise(&format)?;
+        self.sections.format = Some(format);
+        Ok(Applied::Changed)
+    }
+
+    /// Refuses a command that got into the log without the level that it needs.
+    pub(super) fn check_level(&self, needed: Level) -> Result<(), Refused> {
+        if needed <= self.level() {
+            return Ok(());
+        }
+        Err(Refused::Level(format!("this needs format level {}; run `ringfort update finish` first", needed.0)))
+    }
+
+    /// Keeps a program out that cannot read the cluster's data.
+    pub(super) fn check_release(&self, runs: &str) -> Result<(), Refused> {
+        let Some(Format { release: first, .. }) = &self.sections.format else { return Ok(()) };
+        if !release::is_newer(first, runs) {
+            return Ok(());
+        }
+        // A variant that the older program can decode.
+        Err(Refused::Update(format!(
+            "this cluster needs release {first} or newer, and this machine runs {runs}; install a newer one here"
+        )))
+    }
+}

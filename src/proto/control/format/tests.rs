@@ -1,0 +1,121 @@
+//! When the level may rise, whom it keeps out, and its stored bytes.
+
+use crate::control::format::{Format, Level};
+use crate::control::members::tests::{admission, begun};
+use crate::control::members::{Admission, Change};
+use crate::control::update::{Progress, ReleaseFile, UpdateCommand};
+use crate::control::{Applied, Command, Refused, State};
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
+
+fn raise(state: &mut State) -> Result<Applied, Refused> {
+    state.apply(Command::RaiseLevel(Level::ONE.format().unwrap()))
+}
+
+fn all_run(state: &mut State, release: &str) {
+    state.members.values_mut().for_each(|member| member.release = release.to_owned());
+}
+
+fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
+    let _made_before =
+        state.apply(Command::Cluster(Change::Invite { hash: [1; 32], made_ms: 1, expires_ms: 100, replaces: None }));
+    let admission = Admission { release: release.to_owned(), ..admission(1, 2) };
+    state.apply(Command::Cluster(Change::Admit(Box::new(admission))))
+}
+
+/// One machine that was updated from 0.2.0, and can go back.
+fn updated() -> State {
+    let (mut state, file) = (begun(), ReleaseFile { bytes: 9, sha256: [1; 32] });
+    all_run(&mut state, "0.2.0");
+    let offer = UpdateCommand::Offer { release: "0.3.0".to_owned(), file, at_ms: 5, waits: false };
+    let report =
+        UpdateCommand::Report { node: NodeId(1), of_ms: 5, progress: Progress::Updated { away_ms: 0, failed: 0 } };
+    for command in [offer, report] {
+        state.apply(Command::Update(command)).unwrap();
+    }
+    all_run(&mut state, "0.3.0");
+    state
+}
+
+#[test]
+fn a_release_reads_the_levels_up_to_its_own() {
+    let levels = ["", "0.2.9", "0.3.0-rc.1", "0.3.0", "7.0.0"].map(|name| Level::of(name).0);
+    assert_eq!(levels, [0, 0, 0, 1, 1]);
+    assert_eq!(Level::of(env!("CARGO_PKG_VERSION")), Level::NEWEST, "a new level needs a new release");
+}
+
+#[test]
+fn the_level_waits_until_the_way_back_is_closed() {
+    let mut state = updated();
+    let refused = raise(&mut state).unwrap_err().to_string();
+    assert!(refused.contains("go back to 0.2.0") && refused.contains("`ringfort update finish`"), "{refused}");
+    assert_eq!(state, updated());
+    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
+    assert_eq!([raise(&mut state), raise(&mut state)], [Ok(Applied::Changed), Ok(Applied::Unchanged)]);
+    assert_eq!(state.level(), Level::ONE);
+}
+
+#[test]
+fn a_rollback_that_has_restarted_nobody_yet_holds_the_level_down() {
+    let mut state = updated();
+    state.apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 })).unwrap();
+    assert!(matches!(raise(&mut state), Err(Refused::Level(_))));
+    assert_eq!(state.agreed_release(), "0.2.0");
+}
+
+#[test]
+fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
+    let mut state = begun();
+    all_run(&mut state, "0.3.0");
+    admit(&mut state, "0.2.0").unwrap();
+    assert!(raise(&mut state).unwrap_err().to_string().contains("still runs 0.2.0"));
+    all_run(&mut state, "0.3.0");
+    assert_eq!(raise(&mut state), Ok(Applied::Changed));
+}
+
+#[test]
+fn an_older_program_cannot_join_and_its_invite_stays_good() {
+    let mut state = begun();
+    raise(&mut state).unwrap();
+    assert!(admit(&mut state, "0.2.0").unwrap_err().to_string().contains("needs release 0.3.0"));
+    assert_eq!(admit(&mut state, "0.3.0"), Ok(Applied::Admitted(NodeId(2))));
+}
+
+#[test]
+fn a_command_above_the_level_is_refused() {
+    let mut state = begun();
+    assert!(matches!(state.check_level(Level::ONE), Err(Refused::Level(_))));
+    raise(&mut state).unwrap();
+    assert_eq!(state.check_level(Level::ONE), Ok(()));
+}
+
+#[test]
+fn the_level_has_these_bytes() {
+    let mut state = State::default();
+    let head = postcard::to_stdvec(&state).unwrap();
+    let format = Format { level: Level(1), release: "0.3.0".to_owned() };
+    state.sections.format = Some(format.clone());
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let stored =
+        [codec::hex(&Command::RaiseLevel(format).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
+    assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
+    let mut state = updated();
+    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
+    raise(&mut state).unwrap();
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let head =
+        postcard::to_stdvec(&State { update: Default::default(), sections: Default::default(), ..state }).unwrap();
+    let reads = |bytes: &[u8]| postcard::from_bytes::<State>(bytes).is_ok();
+    // It may end after the head, the update, the tasks and the sections.
+    assert_eq!((head.len()..=bytes.len()).filter(|end| reads(&bytes[..*end])).count(), 4);
+    assert!(!reads(&[&bytes[..], &[0]].concat()));
+    let mut unknown = bytes.clone();
+    let tag = unknown.len() - 9;
+    assert_eq!(std::mem::replace(&mut unknown[tag], 99), 1);
+    assert!(!reads(&unknown));
+}

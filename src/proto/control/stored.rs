@@ -1,0 +1,124 @@
+//! The stored form of the control state.
+//!
+//! ```text
+//! [the fields of 0.1.0] [update] [tasks] [sections: a list of (tag, bytes)]
+//! ```
+//!
+//! Unused parts at the end are left out, so an older release reads the state until one of them is used. Every new part
+//! is a section. Bytes that do not decode, and an unknown tag, are errors.
+
+use std::fmt;
+
+use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::control::State;
+use crate::control::format::Format;
+use crate::control::update::Update;
+use crate::tasks::state::Tasks;
+use ringfort_base::codec::Blob;
+
+/// Tags are stored: never change or reuse one.
+const FORMAT: u32 = 1;
+
+/// The parts of the state that need format level 1 or higher.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Sections {
+    pub format: Option<Format>,
+}
+
+impl Sections {
+    /// Those in use, by rising tag.
+    fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
+        let Self { format } = self;
+        let all = [format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format)))];
+        all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
+    }
+
+    fn decode(stored: &[(u32, Blob)]) -> Option<Self> {
+        let mut sections = Self::default();
+        for (tag, Blob(bytes)) in stored {
+            match *tag {
+                FORMAT => sections.format = Some(whole(bytes)?),
+                _ => return None,
+            }
+        }
+        stored.is_sorted_by(|one, next| one.0 < next.0).then_some(sections)
+    }
+}
+
+fn whole<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    rest.is_empty().then_some(value)
+}
+
+/// The fields of 0.1.0, as derived.
+struct Head<S>(S);
+
+impl Serialize for Head<&State> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        State::serialize(self.0, to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Head<State> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        State::deserialize(from).map(Self)
+    }
+}
+
+impl Serialize for State {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let sections = self.sections.encode().map_err(serde::ser::Error::custom)?;
+        let unused = Tasks::default();
+        let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
+        if !sections.is_empty() {
+            (Head(self), &self.update, tasks, sections).serialize(to)
+        } else if tasks.is_used() {
+            (Head(self), &self.update, tasks).serialize(to)
+        } else if self.update != Update::default() {
+            (Head(self), &self.update).serialize(to)
+        } else {
+            Head(self).serialize(to)
+        }
+    }
+}
+
+/// It reads to the end of the input, so a state must be the last field of whatever holds it.
+impl<'de> Deserialize<'de> for State {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        from.deserialize_tuple(usize::MAX, StateVisitor)
+    }
+}
+
+struct StateVisitor;
+
+impl<'de> Visitor<'de> for StateVisitor {
+    type Value = State;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the control state")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<State, A::Error> {
+        let Head(state) = parts.next_element()?.ok_or_else(|| A::Error::custom("no state"))?;
+        // Only the end of the input makes postcard fail on a byte. That tells a missing part from a broken one.
+        let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
+        with_tail(state, &tail).ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
+    }
+}
+
+fn with_tail(state: State, mut tail: &[u8]) -> Option<State> {
+    let (update, tasks, sections) = (next(&mut tail)?, next(&mut tail)?, next::<Vec<_>>(&mut tail)?);
+    tail.is_empty().then_some(State { update, tasks, sections: Sections::decode(&sections)?, ..state })
+}
+
+/// The next part; an unused one where the bytes have ended.
+fn next<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Option<T> {
+    if bytes.is_empty() {
+        return Some(T::default());
+    }
+    let (part, rest) = postcard::take_from_bytes(bytes).ok()?;
+    *bytes = rest;
+    Some(part)
+}
