@@ -82,7 +82,8 @@ async fn a_node_that_holds_anything_stays_and_starts_again() {
     let dir = tempfile::tempdir().unwrap();
     let first = start(dir.path(), "n1").await;
     let made = invite(&first).await;
-    let uses: [(&str, &[(&str, &str, &str)]); 4] = [
+    type Call<'a> = (&'a str, &'a str, &'a str);
+    let uses: [(&str, &[Call<'_>]); 4] = [
         ("buckets", &[("PUT", "/v1/buckets/b", "{}"), ("DELETE", "/v1/buckets/b", "")]),
         ("tokens", &[("POST", "/v1/tokens", r#"{"name":"t","scopes":["admin"]}"#)]),
         ("users", &[("PUT", "/v1/users/ann", r#"{"password":"a long one of ann's","scopes":["admin"]}"#)]),

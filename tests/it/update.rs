@@ -16,7 +16,13 @@ use zipsign_api::SigningKey;
 use zipsign_api::keys::encode_verifying_key;
 use zipsign_api::sign::copy_and_sign_tar;
 
-use crate::support::{BINARY, Node, call, eventually};
+use crate::support;
+use crate::support::{BINARY, Ended, Node, call, eventually};
+
+mod cluster;
+mod site;
+mod upgrade;
+mod vendor;
 
 const KEY: [u8; 32] = [7; 32];
 
@@ -112,7 +118,7 @@ async fn a_bad_release_is_undone_and_its_cause_is_named() {
     let starts = "[ -z \"$RINGFORT_LAUNCHED_BY\" ] ||";
     let faults = [
         ("9.0.1", "exit 7".to_owned(), "exit status: 7"),
-        ("9.0.2", format!("{starts} exit 7"), "ended by itself"),
+        ("9.0.2", format!("{starts} {{ echo cannot go on >&2; exit 7; }}"), "its last output: cannot go on"),
         ("9.0.3", format!("{starts} exec sleep 1000"), "not ready"),
         ("9.0.4", "export RINGFORT_LISTEN=nowhere".to_owned(), "nowhere"),
     ];
@@ -127,6 +133,10 @@ async fn a_bad_release_is_undone_and_its_cause_is_named() {
             "{view}"
         );
         assert!(machine["reason"].as_str().unwrap().contains(cause), "{name}: {view}\n{}", node.log());
+        if name == "9.0.2" {
+            let crashes = call(&node.owner(), "GET", "/v1/crashes?text=cannot+go+on", &[], "").await;
+            assert!(crashes.text().contains("exit status: 7"), "{crashes:?}");
+        }
         call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
         ends(&node, &["finished"]).await;
     }
@@ -173,7 +183,7 @@ async fn a_release_that_was_gzipped_again_is_taken_from_a_pipe_and_a_repacked_on
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("< signed.tar.gz {filter} | \"$0\" update apply --no-wait -"), BINARY]);
         shell.env("RINGFORT_DATA", &node.data).current_dir(dir.path());
-        crate::support::ended(shell)
+        support::ended(shell)
     };
     for (filter, cause) in [("gunzip", "unpacked on its way"), ("gunzip | gzip", "packed again")] {
         let refused = apply(filter);
@@ -182,4 +192,61 @@ async fn a_release_that_was_gzipped_again_is_taken_from_a_pipe_and_a_repacked_on
     let taken = apply("gzip | gzip");
     assert_eq!(taken.code, 0, "{taken:?}");
     assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], "9.0.0");
+}
+
+#[tokio::test]
+async fn looking_at_a_release_and_cancelling_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = machine(dir.path()).await;
+    let ask = async |path: &str, body: Vec<u8>| call(&node.owner(), "POST", path, &[], body).await;
+    ask("/v1/update", release(dir.path(), "9.0.0", "")).await;
+    let before = ends(&node, &["complete"]).await;
+    assert_eq!(before["way_back"], env!("CARGO_PKG_VERSION"));
+    let version = run(&node, &["version"]).out;
+    assert!(version.contains(env!("CARGO_PKG_VERSION")) && version.contains("machine runs 9.0.0"), "{version}");
+    for cancel in ["/v1/update/cancel", "/v1/update/rollback"] {
+        let looked = ask("/v1/update?wait=true", release(dir.path(), "9.5.0", "")).await.json();
+        assert!(looked["update"]["state"] == "waiting" && looked["update"]["release"] == "9.5.0", "{looked}");
+        assert_eq!(ask(cancel, Vec::new()).await.json(), before);
+    }
+    ask("/v1/update?wait=true", release(dir.path(), "9.5.0", "")).await;
+    ask("/v1/update/resume", Vec::new()).await;
+    assert_eq!(ends(&node, &["complete"]).await["release"], "9.5.0");
+    // A fix to the old line may follow the rollback.
+    ask("/v1/update/rollback", Vec::new()).await;
+    ends(&node, &["finished"]).await;
+    assert_eq!(ask("/v1/update", release(dir.path(), "9.1.0", "")).await.status, 202);
+    assert_eq!(ends(&node, &["complete"]).await["release"], "9.1.0");
+}
+
+fn run(node: &Node, words: &[&str]) -> Ended {
+    let mut command = support::command(node.data.parent().unwrap(), words);
+    command.env("RINGFORT_DATA", &node.data);
+    support::ended(command)
+}
+
+#[tokio::test]
+async fn a_machine_that_does_not_run_is_taken_back_by_hand() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = machine(dir.path()).await;
+    call(&node.owner(), "POST", "/v1/update", &[], release(dir.path(), "9.0.0", "")).await;
+    ends(&node, &["complete"]).await;
+    assert!(run(&node, &["rescue", "--back"]).err.contains("update rollback"));
+    node.stop();
+    assert_eq!([(); 2].map(|()| run(&node, &["rescue", "--back"]).code), [0, 65]);
+    let node = machine(dir.path()).await;
+    let view = ends(&node, &["stopped"]).await;
+    assert!(view["release"] == env!("CARGO_PKG_VERSION") && view.to_string().contains("an operator"), "{view}");
+}
+
+#[tokio::test]
+async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = machine(dir.path()).await;
+    assert_eq!(call(&node.owner(), "GET", "/v1/update", &[], "").await.json()["level"], 1);
+    node.stop();
+    let mut older = Node::spawn(&node.data, &[], &[("RINGFORT_TEST_RELEASE", "0.2.9")]);
+    assert_eq!(older.wait().code(), Some(78));
+    assert!(older.log().contains("is intact, but it needs release 0.3.0"), "{}", older.log());
+    machine(dir.path()).await;
 }
