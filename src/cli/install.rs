@@ -243,7 +243,8 @@ fn write(path: &Path, piece: &Piece, made: &mut Vec<PathBuf>) -> io::Result<bool
         fs::create_dir(directory)?;
         note(directory, made);
     }
-    if !path.exists() {
+    // A removed package leaves a link to /dev/null in the place of the unit.
+    if !path.is_file() {
         note(path, made);
     }
     // A program that runs cannot be written over, but replaced.
