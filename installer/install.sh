@@ -18,4 +18,7 @@ printf -- '-----BEGIN PUBLIC KEY-----\n%s\n-----END PUBLIC KEY-----\n' "$key" > 
 openssl pkeyutl -verify -rawin -pubin -inkey "$work/key.pem" -in "$here/$name.tar.gz" -sigfile "$here/$name.tar.gz.sig" > /dev/null 2>&1 ||
     fail "$name.tar.gz is not what the vendor signed: download it again"
 tar -xzf "$here/$name.tar.gz" -C "$work" 2> /dev/null
+# On a file system that is mounted noexec, no file counts as executable.
+[ -x "$work/$name/ringfort" ] ||
+    fail "no program may run from $(dirname "$work"), which is mounted noexec; name another directory: sudo env TMPDIR=/root sh $0"
 "$work/$name/ringfort" install "$@"
