@@ -13,12 +13,13 @@ services:
     healthcheck: { test: ["CMD", "/ringfort", "status"], interval: 2s, start_period: 60s }
   invite-n2: &invite
     image: ringfort
-    command: ["invite", "--save", "/join/n2"]
+    # At a second `up` the machine is a member already, and n1 alone could not make an invite.
+    command: ["invite", "--save", "/join/n2", "--if-missing"]
     volumes: ["n1:/data", "join:/join"]
     depends_on: { n1: { condition: service_healthy } }
   invite-n3:
     <<: *invite
-    command: ["invite", "--save", "/join/n3"]
+    command: ["invite", "--save", "/join/n3", "--if-missing"]
   n2:
     <<: *machine
     hostname: n2
