@@ -280,7 +280,10 @@ fn call(program: &str, words: &[&str]) -> Result<(), Failure> {
 fn last_lines() -> String {
     let words = ["--identifier", "ringfort", "--lines", "5", "--output", "cat", "--quiet"];
     let lines = Command::new("journalctl").args(words).output().map(|output| output.stdout).unwrap_or_default();
-    String::from_utf8_lossy(&lines).trim().to_owned()
+    let said = String::from_utf8_lossy(&lines);
+    // A start that is refused says why in one sentence. The lines around it are about its crash report.
+    let sentence = said.lines().rev().find_map(|line| line.strip_prefix("ringfort: "));
+    sentence.unwrap_or(said.trim()).to_owned()
 }
 
 /// A machine that served before a join failed must serve after it, with the configuration that it had.
