@@ -253,7 +253,9 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut begun = path.as_os_str().to_owned();
     begun.push(".new");
     let begun = PathBuf::from(begun);
-    let mut file = no_link().write(true).create(true).truncate(true).mode(0o600).open(&begun)?;
+    let mut options = fs::OpenOptions::new();
+    options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&begun)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&begun, path)?;
