@@ -247,9 +247,10 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
         let machine = site.machines.get_mut(&NodeId(2)).unwrap();
         (machine.running, machine.refused) = ("0.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
         site.announce();
-        // A machine announces its release at the end of a run.
-        site.run(draw);
-        assert_eq!(site.running(), ["0.2.0", "0.2.0", "0.3.0"]);
+        for node in [2, 3, 1, 3] {
+            site.step(NodeId(node), false);
+        }
+        assert_eq!(site.running(), ["0.2.0", "0.2.0", "0.3.0"], "n3 waits until the cluster hears from n1 again");
         site.run(draw);
         assert_eq!(site.running(), ["0.2.0"; 3]);
         let rollout = site.state.update.rollout.as_ref().unwrap();
