@@ -184,6 +184,11 @@ fn show(view: &Value) {
     }
     let (what, state) = (if is_rollback(view) { "Rollback" } else { "Update" }, text("/update/state"));
     output::line(format_args!("{what} from {} to {}: {state}", text("/update/before"), text("/update/release")));
+    if view.pointer("/update/is_preview") == Some(&Value::Bool(true)) {
+        return output::line(
+            "It has not begun. `ringfort update resume` begins it, and `ringfort update cancel` drops it.",
+        );
+    }
     if state == "complete" {
         output::line(format_args!(
             "The way back to {} is open until `ringfort update finish`.",
