@@ -9,6 +9,7 @@ use ringfort_base::{codec, rng};
 use ringfort_node::access::session::SignInError;
 use ringfort_node::error::NodeError;
 use ringfort_proto::control::Refused;
+use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
@@ -232,6 +233,14 @@ fn not_so(refused: &Refused, detail: String) -> Problem {
         Refused::Update(_) => (StatusCode::CONFLICT, "no_update"),
         Refused::Level(_) => (StatusCode::CONFLICT, "update_not_finished"),
         Refused::Task(error) => return of_task(error, detail),
+        Refused::Rejected { reason, .. } => match reason {
+            Reason::Invalid => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
+            Reason::NotFound => (StatusCode::NOT_FOUND, "not_found"),
+            Reason::Conflict => (StatusCode::CONFLICT, "conflict"),
+            Reason::Full => (StatusCode::CONFLICT, "limit_reached"),
+            Reason::VersionChanged => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
+            Reason::VersionNeeded => (StatusCode::PRECONDITION_REQUIRED, "version_needed"),
+        },
     };
     Problem::new(status, code, detail)
 }

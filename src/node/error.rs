@@ -236,3 +236,9 @@ impl From<TaskError> for NodeError {
         Self::Control(error.into())
     }
 }
+
+impl From<Refused> for NodeError {
+    fn from(refused: Refused) -> Self {
+        Self::Control(refused)
+    }
+}

@@ -18,6 +18,7 @@ use crate::control::format::Format;
 use crate::control::layout::Staged;
 use crate::control::members::{Change, Invite, LayoutCommit, Member};
 use crate::control::part::Pause;
+use crate::control::rejection::Reason;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
@@ -38,7 +39,9 @@ pub mod layout;
 pub mod members;
 pub mod part;
 pub mod recovery;
+pub mod rejection;
 pub mod restore;
+pub mod secret;
 pub mod stored;
 mod tasks;
 pub mod update;
@@ -407,6 +410,8 @@ pub enum Refused {
     /// The cluster may not use a newer format yet. For people.
     #[error("{0}; nothing was changed")]
     Level(String),
+    #[error("{text}; nothing was changed")]
+    Rejected { reason: Reason, text: String },
 }
 
 impl State {

@@ -18,9 +18,9 @@ use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, Notice};
-use ringfort_proto::tasks::ledger;
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,7 +124,8 @@ impl View {
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
     pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
-        let known = self.state.buckets.get(bucket).filter(|_| bucket != ledger::BUCKET && !restore::is_marker(bucket));
+        let known =
+            self.state.buckets.get(bucket).filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
         known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
     }
 

@@ -24,6 +24,7 @@ use crate::tasks::TaskService;
 use crate::worker;
 use ringfort_base::{release, time};
 use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::backup::Schedule;
 
 mod claim;
@@ -106,7 +107,7 @@ impl Backups {
                 .try_for_each(|name| view.check_open(&name))?;
         }
         let head = Head {
-            format: FORMAT,
+            format: if state.level() == Level::BASE { format::BASE_FORMAT } else { FORMAT },
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),

@@ -4,14 +4,14 @@ use crate::cluster::ring::numbers::Numbers;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::kv::bucket::Definition;
 use crate::kv::key;
-use crate::tasks::ledger;
+
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
 
 impl State {
-    /// All buckets but the ledger of tasks.
+    /// All buckets but the internal ones.
     pub fn user_buckets(&self) -> impl Iterator<Item = (&String, &Bucket)> {
-        self.buckets.iter().filter(|(name, _)| *name != ledger::BUCKET)
+        self.buckets.iter().filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
     pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {

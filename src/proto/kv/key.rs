@@ -71,6 +71,12 @@ pub fn check_bucket_name(name: &str) -> Result<(), KeyError> {
     if good { Ok(()) } else { Err(KeyError::BucketName) }
 }
 
+/// Whether the cluster keeps this bucket for itself. No request can name it.
+#[must_use]
+pub fn is_internal_bucket(name: &str) -> bool {
+    name.starts_with('~')
+}
+
 /// The key under which the index files an object: its own partition first, so that a partition is one range.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IndexKey(SmallVec<[u8; 32]>);

@@ -26,8 +26,10 @@ use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// The only format so far.
-pub const FORMAT: u32 = 1;
+/// The newest format. It adds what needs format level 1, which a reader of format 1 would skip in silence.
+pub const FORMAT: u32 = 2;
+/// A cluster below level 1 writes this one, so that release 0.2.0 can restore its backups after a rollback.
+pub const BASE_FORMAT: u32 = 1;
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 

@@ -1,0 +1,26 @@
+//! How the commands of format level 1 are refused: a reason for programs, and a sentence for people.
+
+use serde::{Deserialize, Serialize};
+
+use super::Refused;
+
+/// What the caller can do next. Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    Invalid,
+    NotFound,
+    /// The request does not fit what is there now.
+    Conflict,
+    Full,
+    /// `If-Match` names another version.
+    VersionChanged,
+    /// The request needs `If-Match`.
+    VersionNeeded,
+}
+
+impl Reason {
+    #[must_use]
+    pub fn because(self, text: impl Into<String>) -> Refused {
+        Refused::Rejected { reason: self, text: text.into() }
+    }
+}

@@ -1,0 +1,27 @@
+//! A secret that the cluster keeps in order to send it to another server.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// It is stored in the control state. Keep it out of views, the audit and backups, and add it to the bundle's scan.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(String);
+
+impl Secret {
+    #[must_use]
+    pub fn new(text: String) -> Self {
+        Self(text)
+    }
+
+    #[must_use]
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("[secret]")
+    }
+}
