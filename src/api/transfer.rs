@@ -66,7 +66,8 @@ pub async fn import(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
-    let query = Query::parse(&parts.uri, &["key", "format", "existing", "encoding", "separator"])?;
+    let query =
+        Query::parse(&parts.uri, &["key", "format", "existing", "encoding", "separator", "sheet", "skip_lines"])?;
     let existing = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
@@ -93,6 +94,8 @@ pub async fn import(
         key: query.text("key")?.map(str::to_owned),
         encoding: encoding(query.text("encoding")?.or(sent.charset.as_deref()))?,
         separator: separator(&query)?,
+        sheet: query.text("sheet")?.map(str::to_owned),
+        skip_lines: skip_lines(&query)?,
     };
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
     let import = node.begin_import(&caller, &name, ImportOptions { shape, existing }, body).await?;
@@ -136,6 +139,11 @@ fn separator(query: &Query) -> Result<Option<u8>, Problem> {
             _ => Err(Problem::bad_request("bad_parameter", "separator is one character such as `;`, or `tab`")),
         },
     }
+}
+
+fn skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
+    let wrong = |_| Problem::bad_request("bad_parameter", "skip_lines is the number of lines above the header");
+    query.text("skip_lines")?.map(|text| text.parse().map_err(wrong)).transpose()
 }
 
 /// What the sender says of the body.

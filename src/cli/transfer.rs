@@ -25,6 +25,7 @@ use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
 use ringfort_node::kv::export::table::as_formula;
+use ringfort_node::kv::import::rows::Format;
 
 pub mod source;
 
@@ -115,12 +116,17 @@ pub struct ExportArguments {
     pub separator: Option<String>,
 }
 
-fn by_name(path: &Path) -> Option<FileFormat> {
-    match compressed::inner_extension(path)?.as_str() {
-        "csv" | "tsv" | "txt" => Some(FileFormat::Csv),
-        "ndjson" | "jsonl" | "json" => Some(FileFormat::Ndjson),
-        _ => None,
+impl From<Format> for FileFormat {
+    fn from(format: Format) -> Self {
+        match format {
+            Format::Csv => Self::Csv,
+            Format::Ndjson => Self::Ndjson,
+        }
     }
+}
+
+fn by_name(path: &Path) -> Option<FileFormat> {
+    Format::by_name(path).map(FileFormat::from)
 }
 
 /// A path with a query.

@@ -7,7 +7,7 @@ use crate::output::Failure;
 use crate::transfer::{FileFormat, ImportArguments, by_name};
 use ringfort_base::exit::Exit;
 use ringfort_base::{compressed, user_file};
-use ringfort_node::kv::import::text::Text;
+use ringfort_node::kv::import::rows::Format;
 
 /// Bytes that are read to recognise a format.
 const SAMPLE_BYTES: u64 = 4096;
@@ -47,8 +47,8 @@ impl ImportFile {
         let mut sample = Vec::new();
         let read = source.reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample);
         read.map_err(|error| Failure::io(path.display(), &error))?;
-        let format =
-            by_content(&sample).map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
+        let format = Format::by_content(&sample).map(FileFormat::from);
+        let format = format.map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
         if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) {
             let advice =
                 "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
@@ -62,13 +62,4 @@ impl ImportFile {
     pub fn is_empty(&self) -> bool {
         self.source.len == Some(0)
     }
-}
-
-/// Fails with advice if the sample is not text.
-fn by_content(sample: &[u8]) -> std::io::Result<FileFormat> {
-    let head = compressed::head(compressed::gunzipped(sample)?)?;
-    Text::open(head.as_slice(), None)?;
-    // Skips white space, byte order marks and the zero bytes of UTF-16.
-    let first = head.iter().find(|byte| byte.is_ascii_graphic());
-    Ok(if matches!(first, Some(b'{' | b'[')) { FileFormat::Ndjson } else { FileFormat::Csv })
 }

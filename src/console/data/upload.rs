@@ -89,7 +89,8 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
         _ => return Err("The file's name does not say whether it is CSV or NDJSON: choose. Nothing was changed."),
     };
     let key = Some(fields.text("key").to_owned()).filter(|key| !key.is_empty());
-    let shape = Shape { format, key, encoding: Encoding::named(fields.text("encoding")), separator: None };
+    let encoding = Encoding::named(fields.text("encoding"));
+    let shape = Shape { format, key, encoding, separator: None, sheet: None, skip_lines: None };
     Ok(ImportOptions { shape, existing: ExistingRow::Replace })
 }
 

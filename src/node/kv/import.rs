@@ -339,7 +339,8 @@ fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) 
 /// # Panics
 /// Where a row becomes something other than JSON.
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
-    let shape = Shape { format, key: key.map(str::to_owned), encoding: None, separator: None };
+    let key_name = key.map(str::to_owned);
+    let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
     let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
     while let Ok(Some(row)) = rows.next_row() {
         for value in row.entry.into_iter().flat_map(|entry| entry.values) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::io::{BufRead, Read};
+use std::path::Path;
 
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -12,6 +13,7 @@ use crate::kv::import::text::{Encoding, Text, refused};
 use crate::kv::import::values::Values;
 use crate::kv::import::{exported, table};
 use ringfort_base::codec::Blob;
+use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::Key;
@@ -31,6 +33,30 @@ pub enum Format {
     Ndjson,
 }
 
+impl Format {
+    /// The format that a file's extension stands for. A workbook is read as CSV.
+    #[must_use]
+    pub fn by_name(path: &Path) -> Option<Self> {
+        match compressed::inner_extension(path)?.as_str() {
+            "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
+            "ndjson" | "jsonl" | "json" => Some(Self::Ndjson),
+            _ => None,
+        }
+    }
+
+    /// The format that the first bytes of a file show.
+    ///
+    /// # Errors
+    /// With advice, if the sample is neither text nor a workbook.
+    pub fn by_content(sample: &[u8]) -> io::Result<Self> {
+        let head = compressed::head(compressed::gunzipped(sample)?)?;
+        Text::open(head.as_slice(), None)?;
+        // Skips white space, byte order marks and the zero bytes of UTF-16.
+        let first = head.iter().find(|byte| byte.is_ascii_graphic());
+        Ok(if matches!(first, Some(b'{' | b'[')) { Self::Ndjson } else { Self::Csv })
+    }
+}
+
 /// What the sender says of a file; the rest is found in the file itself.
 #[derive(Debug, Clone)]
 pub struct Shape {
@@ -39,6 +65,10 @@ pub struct Shape {
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
+    /// The sheet of a workbook. Without it, the first visible sheet that has data.
+    pub sheet: Option<String>,
+    /// Lines above the header. Without it, title lines are skipped where they are certain.
+    pub skip_lines: Option<u32>,
 }
 
 /// What a row has for the store.

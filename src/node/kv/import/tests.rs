@@ -9,7 +9,7 @@ use ringfort_proto::kv::object::Action;
 const NOW_MS: u64 = 1_800_000_000_000;
 
 fn shape(format: Format, key: Option<&str>) -> Shape {
-    Shape { format, key: key.map(str::to_owned), encoding: None, separator: None }
+    Shape { format, key: key.map(str::to_owned), encoding: None, separator: None, sheet: None, skip_lines: None }
 }
 
 /// Gives a few bytes at a time.
