@@ -34,9 +34,13 @@ use ringfort_proto::access::scope::Need;
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
-            Route::new("POST", "/v1/buckets/{name}/import", Need::Data, "Import CSV or NDJSON; repeatable", || {
-                routing::post(import)
-            })
+            Route::new(
+                "POST",
+                "/v1/buckets/{name}/import",
+                Need::Data,
+                "Import CSV, XLSX or NDJSON; repeatable",
+                || routing::post(import),
+            )
             .touching(Touches::Bucket),
             describe_import,
         ),
@@ -57,6 +61,7 @@ pub(crate) static ROUTES: Routes = Routes {
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
+const XLSX: &str = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet";
 
 /// `POST /v1/buckets/{name}/import`.
 pub async fn import(
@@ -79,22 +84,27 @@ pub async fn import(
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_file", detail));
     }
     let by_type = match sent.essence.as_str() {
-        CSV => Some(Format::Csv),
+        CSV | XLSX => Some(Format::Csv),
         NDJSON => Some(Format::Ndjson),
         _ => None,
     };
-    let format = format(&query)?.or(by_type).ok_or_else(|| {
-        Problem::bad_request(
-            "format_needed",
-            "say `?format=csv` or `?format=ndjson`, or send text/csv or application/x-ndjson",
-        )
+    let named = match query.text("format")? {
+        None => None,
+        // The node recognises a workbook by its content.
+        Some("csv" | "xlsx") => Some(Format::Csv),
+        Some("ndjson") => Some(Format::Ndjson),
+        Some(_) => return Err(Problem::bad_request("bad_parameter", "format is csv, xlsx or ndjson")),
+    };
+    let format = named.or(by_type).ok_or_else(|| {
+        let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
+        Problem::bad_request("format_needed", detail)
     })?;
     let shape = Shape {
         format,
         key: query.text("key")?.map(str::to_owned),
         encoding: encoding(query.text("encoding")?.or(sent.charset.as_deref()))?,
         separator: separator(&query)?,
-        sheet: query.text("sheet")?.map(str::to_owned),
+        sheet: query.text("sheet")?.filter(|sheet| !sheet.is_empty()).map(str::to_owned),
         skip_lines: skip_lines(&query)?,
     };
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
@@ -108,7 +118,7 @@ pub async fn import(
     Ok((status, Json(report)).into_response())
 }
 
-fn format(query: &Query) -> Result<Option<Format>, Problem> {
+fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
     match query.text("format")? {
         None => Ok(None),
         Some("csv") => Ok(Some(Format::Csv)),
@@ -171,7 +181,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         Some(_) => return Err(Problem::bad_request("bad_parameter", "for is spreadsheet")),
     };
     let separator = separator(&query)?.unwrap_or(b',');
-    let form = match format(&query)? {
+    let form = match export_format(&query)? {
         Some(Format::Csv) => Form::Csv(CsvStyle { separator, for_spreadsheet }),
         None if for_spreadsheet => Form::Csv(CsvStyle { separator, for_spreadsheet }),
         Some(Format::Ndjson) | None => Form::Ndjson,
@@ -200,7 +210,7 @@ fn describe_import() -> Described {
         describe::query(
             "format",
             "How rows are written, where the content type does not say",
-            json!({ "enum": ["csv", "ndjson"] }),
+            json!({ "enum": ["csv", "xlsx", "ndjson"] }),
             "csv",
         ),
         describe::query(
@@ -216,11 +226,24 @@ fn describe_import() -> Described {
             "windows-1252",
         ),
         describe::query("separator", "What stands between columns: one character, or `tab`", describe::text(3), "tab"),
+        describe::query(
+            "sheet",
+            "The sheet of a workbook; by default the first visible one with data",
+            describe::text(255),
+            "Stations",
+        ),
+        describe::query(
+            "skip_lines",
+            "Lines above the header; by default they are detected, and 0 turns that off",
+            json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX }),
+            0,
+        ),
     ];
     let rows = || json!({ "type": "string" });
     let contents = [
         ("application/x-ndjson", rows(), json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n")),
         ("text/csv", rows(), json!("icao,iata\nEDDF,FRA\n")),
+        (XLSX, json!({ "type": "string", "format": "binary" }), json!("")),
     ];
     let mut responses = describe::made("", "ImportReport", Value::Null).responses;
     responses.retain(|(status, ..)| ![201, 413].contains(status));

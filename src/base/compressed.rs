@@ -19,6 +19,8 @@ const TAR_MAGIC_AT: usize = 257;
 const HEAD_BYTES: u64 = 512;
 /// One layer of gzip expands at most 1,032 times. Layers multiply that, so a tiny upload could keep a node busy for days.
 const EXPANSION_MAX: u64 = 1100;
+/// The same for an import, whose rows cost far more than a backup's bytes.
+const IMPORT_EXPANSION_MAX: u64 = 250;
 /// Up to this size a file may expand by any factor.
 const EXPANSION_FREE_BYTES: u64 = 64 << 20;
 
@@ -47,12 +49,45 @@ pub fn unpacked<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
 /// # Errors
 /// The file cannot be read, or its gzip data is cut off (`UnexpectedEof`) or damaged. Later reads fail in the same way.
 pub fn gunzipped<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    without_layers(reader, None)
+}
+
+/// How many bytes an imported file may unpack to.
+#[derive(Debug, Clone, Copy)]
+pub struct ImportLimit(u64);
+
+impl ImportLimit {
+    #[must_use]
+    pub fn of_file(bytes: u64) -> Self {
+        Self(EXPANSION_FREE_BYTES.max(bytes.saturating_mul(IMPORT_EXPANSION_MAX)))
+    }
+
+    /// # Errors
+    /// `InvalidData` with this advice, if so many bytes exceed the limit.
+    pub fn check(self, bytes: u64, advice: &str) -> io::Result<()> {
+        if bytes <= self.0 {
+            return Ok(());
+        }
+        let limit = format!("{} MiB and more than {IMPORT_EXPANSION_MAX} times its size", EXPANSION_FREE_BYTES >> 20);
+        Err(io::Error::new(io::ErrorKind::InvalidData, format!("this file expands to more than {limit}; {advice}")))
+    }
+
+    /// [`gunzipped`] within this limit.
+    ///
+    /// # Errors
+    /// As [`gunzipped`].
+    pub fn gunzipped<'a>(self, reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+        without_layers(reader, Some(self))
+    }
+}
+
+fn without_layers<'a>(reader: impl Read + 'a, limit: Option<ImportLimit>) -> io::Result<Box<dyn Read + 'a>> {
     let file_bytes = Rc::new(Cell::new(0));
     let (mut head, mut whole) = peek(Counted { reader, bytes: Rc::clone(&file_bytes) })?;
     for _ in 0..LAYERS_MAX {
         if head.starts_with(GZIP_MAGIC) {
             let decoder = MultiGzDecoder::new(whole);
-            (head, whole) = peek(Layer { decoder, bytes: 0, file_bytes: Rc::clone(&file_bytes) })?;
+            (head, whole) = peek(Layer { decoder, bytes: 0, file_bytes: Rc::clone(&file_bytes), limit })?;
         }
     }
     Ok(whole)
@@ -123,6 +158,7 @@ struct Layer<R> {
     /// Bytes that came out of this layer, and bytes that were read from the file.
     bytes: u64,
     file_bytes: Rc<Cell<u64>>,
+    limit: Option<ImportLimit>,
 }
 
 impl<R: Read> Read for Layer<R> {
@@ -135,6 +171,7 @@ impl<R: Read> Read for Layer<R> {
             }
         })?;
         self.bytes += len as u64;
+        self.limit.map_or(Ok(()), |limit| limit.check(self.bytes, "unpack it first (`gunzip`)"))?;
         if self.bytes > EXPANSION_FREE_BYTES.max(self.file_bytes.get().saturating_mul(EXPANSION_MAX)) {
             let advice = format!("this file expands more than {EXPANSION_MAX} times; unpack it first (`gunzip`)");
             return Err(io::Error::new(io::ErrorKind::InvalidData, advice));

@@ -36,6 +36,8 @@ const PIECES_AHEAD: usize = 4;
 /// Rows that are not stored and are shown; the others are in the file.
 const ERRORS_SHOWN: usize = 10;
 const NDJSON: &str = "application/x-ndjson";
+/// Extensions that promise a format which an export does not write.
+const NOT_WRITTEN: &str = "xlsx xlsm xlsb xls ods numbers xml html htm pdf parquet arrow feather avro orc sql sqlite db yaml yml toml tar tgz";
 /// Between two plain progress lines where nobody sees a bar.
 const PLAIN_EVERY: Duration = Duration::from_secs(5);
 
@@ -69,7 +71,7 @@ pub enum Reader {
 pub struct ImportArguments {
     /// The bucket; made where it is missing
     pub bucket: String,
-    /// The file, plain or gzip; `-` reads standard input
+    /// The file: CSV, JSON or an .xlsx workbook, plain or gzip; `-` reads standard input
     pub file: PathBuf,
     /// The field whose text is the key; a path such as `device.serial` for JSON [default: CSV: the first column; NDJSON: lines
     /// of an export]
@@ -84,6 +86,12 @@ pub struct ImportArguments {
     /// What stands between columns: one character, or `tab` [default: what the header row shows]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
+    /// The sheet of a workbook [default: the first visible sheet with data]
+    #[arg(long, value_name = "NAME")]
+    pub sheet: Option<String>,
+    /// Lines above the header; 0 takes the first line as the header [default: title lines are detected]
+    #[arg(long, value_name = "COUNT")]
+    pub skip_lines: Option<u32>,
     /// Where rows that are not stored are written, with the reason of each [default: FILE.rejected.csv]
     #[arg(long, value_name = "FILE")]
     pub rejected: Option<PathBuf>,
@@ -100,7 +108,7 @@ pub struct ImportArguments {
 pub struct ExportArguments {
     /// The bucket
     pub bucket: String,
-    /// The file; a name that ends in .gz gets gzip [default: standard output]
+    /// The file: .csv, .tsv or .ndjson; a name that ends in .gz gets gzip [default: standard output]
     pub file: Option<PathBuf>,
     /// How rows are written [default: by the file's name, else NDJSON]
     #[arg(long)]
@@ -111,7 +119,7 @@ pub struct ExportArguments {
     /// Write CSV so that its reader leaves every text as it is
     #[arg(long = "for", value_name = "READER")]
     pub reader: Option<Reader>,
-    /// What stands between columns of CSV: one character, or `tab` [default: a comma]
+    /// What stands between columns of CSV: one character, or `tab` [default: a comma; a tab for .tsv]
     #[arg(long, value_name = "CHARACTER")]
     pub separator: Option<String>,
 }
@@ -194,6 +202,8 @@ pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFi
             ("key", arguments.key.as_deref()),
             ("encoding", arguments.encoding.as_deref()),
             ("separator", arguments.separator.as_deref()),
+            ("sheet", arguments.sheet.as_deref()),
+            ("skip_lines", arguments.skip_lines.map(|lines| lines.to_string()).as_deref()),
             ("existing", arguments.resume.then_some("keep")),
         ],
     );
@@ -400,24 +410,41 @@ impl Progress {
     }
 }
 
+/// The format and separator of an export, by the options or else by the file's name.
+fn export_form<'a>(arguments: &'a ExportArguments, file: &Path) -> Result<(FileFormat, Option<&'a str>), Failure> {
+    let extension = compressed::inner_extension(file).unwrap_or_default();
+    let by_reader = arguments.reader.map(|_| FileFormat::Csv);
+    let format = arguments.format.or(by_reader).or_else(|| by_name(file)).unwrap_or(FileFormat::Ndjson);
+    if arguments.format.is_none() {
+        if NOT_WRITTEN.split(' ').any(|other| other == extension) {
+            let advice = "name the file .csv (with --for spreadsheet for Excel or LibreOffice), .tsv or .ndjson";
+            let what = format!("{}: Ringfort does not write .{extension}; {advice}", file.display());
+            return Err(Failure::new(Exit::Usage, what));
+        }
+        if extension == "json" && format == FileFormat::Ndjson {
+            output::note("the file has one JSON value a line (NDJSON); `jq -s . FILE` makes one array of them");
+        }
+    }
+    let is_tsv = extension == "tsv" && format == FileFormat::Csv;
+    Ok((format, arguments.separator.as_deref().or(is_tsv.then_some("tab"))))
+}
+
 /// Runs `ringfort export`.
 ///
 /// # Errors
 /// Of the file, the node or the way to it.
 pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
-    let by_reader = arguments.reader.map(|_| FileFormat::Csv);
-    let by_file = || arguments.file.as_deref().and_then(by_name);
-    let format = arguments.format.or(by_reader).or_else(by_file).unwrap_or(FileFormat::Ndjson);
+    let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
+    let (format, separator) = export_form(arguments, file)?;
     let path = with_query(
         &format!("/v1/buckets/{}/export", escape(arguments.bucket.as_bytes())),
         &[
             ("format", Some(format.name())),
             ("prefix", arguments.prefix.as_deref()),
             ("for", arguments.reader.map(|Reader::Spreadsheet| "spreadsheet")),
-            ("separator", arguments.separator.as_deref()),
+            ("separator", separator),
         ],
     );
-    let file = arguments.file.as_deref().unwrap_or(Path::new("-"));
     let compressor = compressed::named_by(file);
     if let Some(other) = compressor.filter(|compressor| *compressor != "gzip") {
         let advice = format!("Ringfort does not write {other}; name the file .gz, or pipe the export into {other}");

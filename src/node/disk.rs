@@ -62,6 +62,11 @@ impl DataDisk {
         self.reserve.store(bytes, Ordering::Relaxed);
     }
 
+    /// Creates a temporary file, which disappears when it is closed. It blocks.
+    pub(crate) fn unnamed_file(&self) -> std::io::Result<File> {
+        data_dir::unnamed(&self.dir)
+    }
+
     /// Keeps a body in a file without a name, which is gone with the last who has it open.
     pub(crate) async fn take_in(&self, mut body: import::Pieces) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: "keeping the upload", source };

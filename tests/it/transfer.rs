@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Ended, Node, Reply, airports, call, ringfort_in};
 
+mod files;
 mod paths;
 
 const ROWS: u64 = 28_298;
@@ -178,8 +179,9 @@ async fn bad_rows_are_named_with_line_and_column_and_the_good_ones_stored() {
     assert_eq!(refused.problem(), (422, "unsuitable".to_owned()), "there is nothing that could be stored");
 
     // Not more errors than a person reads, but all of them counted.
-    let report = import(&owner, "many", "format=csv", format!("id,x\n1,2\n{}", "1\n".repeat(500))).await.json();
-    assert_eq!((counts(&report), report["errors"].as_array().unwrap().len()), ([501, 1, 0, 500], 100));
+    let good: String = (0..60).map(|id| format!("{id},2\n")).collect();
+    let report = import(&owner, "many", "format=csv", format!("id,x\n{good}{}", "1\n".repeat(500))).await.json();
+    assert_eq!((counts(&report), report["errors"].as_array().unwrap().len()), ([560, 60, 0, 500], 100));
 
     let file = dir.path().join("bad.csv");
     std::fs::write(&file, rows).unwrap();

@@ -8,6 +8,7 @@ use crate::transfer::{FileFormat, ImportArguments, by_name};
 use ringfort_base::exit::Exit;
 use ringfort_base::{compressed, user_file};
 use ringfort_node::kv::import::rows::Format;
+use ringfort_node::kv::import::text::ZIP_MAGIC;
 
 /// Bytes that are read to recognise a format.
 const SAMPLE_BYTES: u64 = 4096;
@@ -49,7 +50,8 @@ impl ImportFile {
         read.map_err(|error| Failure::io(path.display(), &error))?;
         let format = Format::by_content(&sample).map(FileFormat::from);
         let format = format.map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
-        if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) {
+        if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) && !sample.starts_with(ZIP_MAGIC)
+        {
             let advice =
                 "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
             return Err(Failure::new(Exit::Usage, format!("{}: {advice}", path.display())));

@@ -12,7 +12,7 @@ use crate::data::{about, wizard};
 use crate::page::{Answer, Visit};
 use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
-use ringfort_base::compressed;
+
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
 use ringfort_http::{body, host};
@@ -82,15 +82,24 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
     if fields.file_name.is_empty() {
         return Err("Choose a file first. Nothing was changed.");
     }
-    let ending = compressed::inner_extension(Path::new(&fields.file_name)).unwrap_or_default();
-    let format = match (fields.text("format"), ending.as_str()) {
-        ("csv", _) | ("", "csv" | "tsv" | "txt") => Format::Csv,
-        ("ndjson", _) | ("", "ndjson" | "jsonl" | "json") => Format::Ndjson,
+    let format = match (fields.text("format"), Format::by_name(Path::new(&fields.file_name))) {
+        ("csv", _) => Format::Csv,
+        ("ndjson", _) => Format::Ndjson,
+        ("", Some(format)) => format,
         _ => return Err("The file's name does not say whether it is CSV or NDJSON: choose. Nothing was changed."),
     };
-    let key = Some(fields.text("key").to_owned()).filter(|key| !key.is_empty());
-    let encoding = Encoding::named(fields.text("encoding"));
-    let shape = Shape { format, key, encoding, separator: None, sheet: None, skip_lines: None };
+    let given = |name: &str| Some(fields.text(name)).filter(|text| !text.is_empty());
+    let Ok(skip_lines) = given("skip_lines").map(str::parse).transpose() else {
+        return Err("The lines above the header must be a number, such as 2. Nothing was changed.");
+    };
+    let shape = Shape {
+        format,
+        key: given("key").map(str::to_owned),
+        encoding: Encoding::named(fields.text("encoding")),
+        separator: None,
+        sheet: given("sheet").map(str::to_owned),
+        skip_lines,
+    };
     Ok(ImportOptions { shape, existing: ExistingRow::Replace })
 }
 

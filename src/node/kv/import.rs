@@ -30,6 +30,7 @@ use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::kv::object::Action;
 
 pub(crate) mod exported;
+mod layout;
 pub mod row_write;
 pub mod rows;
 pub(crate) mod storing;
@@ -37,7 +38,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod unpack;
 mod values;
+mod workbook;
+
+pub use text::is_web_page;
 
 /// A request body, piece by piece; an error ends it.
 pub type Pieces = mpsc::Receiver<Result<Bytes, io::Error>>;
@@ -130,9 +135,15 @@ impl Node {
         self.control().recheck(caller)?;
         let file = file?;
         let place = self.permits().long_job()?;
-        let shape = options.shape.clone();
-        let read = worker::block("reading a file", move || Survey::of(&file, &shape).map(|survey| (file, survey)));
-        let (file, survey) = read.await?;
+        let (shape, node) = (options.shape, self.clone());
+        let read = worker::block("reading a file", move || {
+            let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, node.disk())?;
+            let mut survey = Survey::of(&file, &shape)?;
+            survey.layout_notes.splice(..0, notes);
+            Ok((file, shape, survey))
+        });
+        let (file, shape, survey) = read.await?;
+        let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
         let made = match self.control().view_with(name).await {
             Ok(_) => false,
@@ -228,6 +239,8 @@ struct Survey {
     first_repeated: Option<(u64, String)>,
     /// Keys with spaces around them, and the line of the first.
     spaced: Option<(u64, u64)>,
+    /// Which sheet was read, and where its header is.
+    layout_notes: Vec<String>,
 }
 
 impl Survey {
@@ -235,7 +248,7 @@ impl Survey {
         let failed = |error: io::Error| unreadable(&error);
         let mut rows = open(file, shape).map_err(failed)?;
         let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
-        let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
+        let mut survey = Self { columns: rows.columns().to_vec(), seed, layout_notes: rows.notes(), ..Self::default() };
         let mut seen = HashSet::new();
         while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
             survey.rows += 1;
@@ -271,12 +284,8 @@ impl Survey {
     /// Refuses a file of which nothing could be stored, and one whose key nobody chose and that is none.
     fn check(&self, shape: &Shape) -> Result<(), NodeError> {
         if let Some(RowError { line, column, reason }) = &self.first_error
-            && self.rejected == self.rows
+            && let Some(others) = rows::too_few_fit(self.rows, self.rejected, shape.format)
         {
-            let others = match self.rows {
-                1 => String::new(),
-                rows => format!("; the other {} rows cannot be stored either", rows - 1),
-            };
             let what = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
             return Err(NodeError::Unsuitable(what));
         }
@@ -312,7 +321,7 @@ impl Survey {
         let spaced = self.spaced.map(|(count, line)| {
             format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
         });
-        spaced.into_iter().collect()
+        self.layout_notes.iter().cloned().chain(spaced).collect()
     }
 }
 

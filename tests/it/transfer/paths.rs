@@ -20,12 +20,13 @@ const PRELUDE: &str = r#"
 "#;
 
 /// Runs a bash script beside a node. Every line must succeed.
-async fn succeeds(script: &str) {
+pub(super) async fn succeeds(script: &str) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let mut shell = Command::new("bash");
     shell.args(["-c", &format!("{PRELUDE}{script}"), support::BINARY]).current_dir(dir.path());
     shell.env("RINGFORT_DATA", &node.data).env("URL", node.url().await);
+    shell.env("FIXTURES", support::airports().parent().unwrap());
     let ended = support::ended(shell);
     assert_eq!(ended.code, 0, "{}{}", ended.err, ended.out);
 }

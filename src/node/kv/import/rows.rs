@@ -8,10 +8,11 @@ use std::path::Path;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::kv::import::layout::{Layout, SKIP_ADVICE, Sample};
 use crate::kv::import::table::{Fields, Table};
-use crate::kv::import::text::{Encoding, Text, refused};
+use crate::kv::import::text::{Encoding, Text, ZIP_MAGIC, refused};
 use crate::kv::import::values::Values;
-use crate::kv::import::{exported, table};
+use crate::kv::import::{exported, layout, table};
 use ringfort_base::codec::Blob;
 use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
@@ -23,6 +24,9 @@ use ringfort_proto::kv::object::Action;
 const IMPORT_COLUMNS_MAX: usize = 1024;
 /// Bytes of their names together: the header is control state, which every node holds whole in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
+
+/// A file is refused if fewer than one in this many of its rows can be stored.
+const ONE_ROW_IN: u64 = 10;
 
 /// How the rows of a file are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +43,8 @@ impl Format {
     pub fn by_name(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
+            // These are refused by their content, with advice. Many programs give plain text such a name.
+            "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" => Some(Self::Ndjson),
             _ => None,
         }
@@ -50,6 +56,9 @@ impl Format {
     /// With advice, if the sample is neither text nor a workbook.
     pub fn by_content(sample: &[u8]) -> io::Result<Self> {
         let head = compressed::head(compressed::gunzipped(sample)?)?;
+        if head.starts_with(ZIP_MAGIC) {
+            return Ok(Self::Csv);
+        }
         Text::open(head.as_slice(), None)?;
         // Skips white space, byte order marks and the zero bytes of UTF-16.
         let first = head.iter().find(|byte| byte.is_ascii_graphic());
@@ -97,6 +106,8 @@ pub struct Rows<R> {
     now_ms: u64,
     /// Of the bucket that an export was made of.
     definition: Option<Definition>,
+    /// Lines that were skipped before JSON values, whose reader counts from 1.
+    skipped: u64,
 }
 
 enum Source<R> {
@@ -109,6 +120,9 @@ enum Source<R> {
 struct Header {
     columns: Vec<String>,
     key_at: usize,
+    /// The line of the header row.
+    line: u64,
+    layout: Layout,
     /// The file has the mark of a spreadsheet, so `="007"` is the text 007.
     is_marked: bool,
 }
@@ -119,9 +133,12 @@ impl<R: Read> Rows<R> {
     /// # Errors
     /// Where it cannot be read, or something that is needed is missing.
     pub fn open(from: R, shape: &Shape, now_ms: u64) -> io::Result<Self> {
-        let text = Text::open(from, shape.encoding)?;
+        let mut text = Text::open(from, shape.encoding)?;
+        let skipped = shape.skip_lines.filter(|_| shape.format == Format::Ndjson).unwrap_or(0);
+        layout::skip_lines(&mut text, skipped, shape)?;
+        text.sample()?;
         let source = match (shape.format, &shape.key) {
-            (Format::Csv, key) => open_table(text, key.as_deref(), shape.separator)?,
+            (Format::Csv, _) => open_table(text, shape)?,
             (Format::Ndjson, Some(key)) => {
                 Source::Keyed { values: Values::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() }
             }
@@ -129,7 +146,16 @@ impl<R: Read> Rows<R> {
                 Source::Exported { values: Values::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
             }
         };
-        Ok(Self { source, now_ms, definition: None })
+        Ok(Self { source, now_ms, definition: None, skipped: skipped.into() })
+    }
+
+    /// What the report says about a layout that was detected.
+    pub fn notes(&self) -> Vec<String> {
+        let Source::Table { header: Header { line, layout, .. }, .. } = &self.source else { return Vec::new() };
+        let title = format!("line {line} is the header; the text above it was skipped");
+        let unnamed = "the header has no name for the first column, so that column is stored under the name \"\"";
+        let notes = [(layout.title_lines > 0, title), (layout.lacks_first_name, unnamed.to_owned())];
+        notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect()
     }
 
     /// The names of a table's columns; none for JSON.
@@ -173,7 +199,7 @@ impl<R: Read> Rows<R> {
                 })
             }
         };
-        Ok(Some(Row { line, entry: entry.and_then(within_limits) }))
+        Ok(Some(Row { line: line + self.skipped, entry: entry.and_then(within_limits) }))
     }
 
     /// The text of the row that was read last.
@@ -205,32 +231,53 @@ fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
     }
 }
 
-fn open_table<R: Read>(mut text: Text<R>, key: Option<&str>, separator: Option<u8>) -> io::Result<Source<R>> {
+/// Why a file is refused of which no row or hardly a row can be stored.
+pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<String> {
+    let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
+    match rows - rejected {
+        0 if rows == 1 => Some(String::new()),
+        0 => Some(format!("; the other {} rows cannot be stored either{advice}", rows.checked_sub(1)?)),
+        fit if fit * ONE_ROW_IN < rows => Some(format!("; only {fit} of {rows} rows could be stored{advice}")),
+        _ => None,
+    }
+}
+
+fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>> {
     let (named, named_len) = named_separator(text.fill_buf()?);
     text.consume(named_len);
-    let separator = match separator.or(named) {
-        Some(separator) => separator,
-        None => table::separator_of(text.fill_buf()?)?,
-    };
+    let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
+    layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
+    let (begin, is_whole) = text.sample()?;
+    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + 1 };
+    let layout = layout::find(sample, shape.separator.or(named), shape)?;
+    let line = sample.line + u64::from(layout.title_lines);
+    layout::skip_lines(&mut text, layout.title_lines, shape)?;
     let is_marked = text.is_marked();
-    let mut table = Table::with_header(text, separator, 1 + u64::from(named_len > 0))?;
+    let mut table = match shape.sheet {
+        Some(_) => Table::of_sheet(text, line),
+        None => Table::with_header(text, layout.separator, line)?,
+    };
     if table.next_row()?.is_none_or(|row| row.is_too_long) {
-        return Err(refused("line 1: the first row must have the names of the columns, and there is none".to_owned()));
+        return Err(refused(format!(
+            "line {line}: the first row must have the names of the columns, and there is none"
+        )));
     }
     let name = |name: &str| if is_marked { shown(name) } else { name.to_owned() };
-    let mut columns: Vec<String> = table.fields().iter().map(name).collect();
+    let unnamed = layout.lacks_first_name.then(String::new);
+    let mut columns: Vec<String> =
+        unnamed.into_iter().chain(table.fields().iter().skip(layout.margin).map(name)).collect();
     // Columns that were used once and emptied.
     while columns.last().is_some_and(String::is_empty) {
         columns.pop();
     }
     check_header(&columns)?;
-    let key_at = match key {
+    let key_at = match &shape.key {
         None => 0,
         Some(key) => columns.iter().position(|column| column == key).ok_or_else(|| {
             refused(format!("there is no column `{key}`; the header row has: {}", columns.join(", ")))
         })?,
     };
-    Ok(Source::Table { table, header: Header { columns, key_at, is_marked } })
+    Ok(Source::Table { table, header: Header { columns, key_at, line, layout, is_marked } })
 }
 
 /// `sep=;`, which some programs write before the header for a spreadsheet, and its length.
@@ -268,19 +315,22 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
 
 /// A row as one JSON object of strings in header order.
 fn row_of(header: &Header, fields: &Fields) -> Result<Entry, Wrong> {
-    let columns = &header.columns;
-    if fields.len() < columns.len() {
-        return Err((
-            to_u64(fields.len()) + 1,
-            format!("the row has {} fields, the header {}", fields.len(), columns.len()),
-        ));
+    let (columns, margin) = (&header.columns, header.layout.margin);
+    let width = margin + columns.len();
+    let misfit = |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
+    let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());
+    if fields.len() < width {
+        return Err(misfit(fields.len()));
     }
-    if let Some(at) = (columns.len()..fields.len()).find(|at| fields.get(*at).is_some_and(|field| !field.is_empty())) {
-        return Err((to_u64(at) + 1, format!("the row has {} fields, the header {}", fields.len(), columns.len())));
+    if let Some(at) = (width..fields.len()).find(has_text) {
+        return Err(misfit(at));
+    }
+    if let Some(at) = (0..margin).find(has_text) {
+        return Err((to_u64(at) + 1, "the header has no name for this column".to_owned()));
     }
     let (mut key, mut body) = (Vec::new(), vec![b'{']);
-    for (at, (column, field)) in columns.iter().zip(fields.iter()).enumerate() {
-        let wrong = |error: serde_json::Error| (to_u64(at) + 1, error.to_string());
+    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).enumerate() {
+        let wrong = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
         let field = if header.is_marked { shown(field) } else { field.to_owned() };
         if at > 0 {
             body.push(b',');
@@ -293,7 +343,7 @@ fn row_of(header: &Header, fields: &Fields) -> Result<Entry, Wrong> {
         }
     }
     body.push(b'}');
-    let key = Key::new(key).map_err(|error| (to_u64(header.key_at) + 1, error.to_string()))?;
+    let key = Key::new(key).map_err(|error| (to_u64(margin + header.key_at) + 1, error.to_string()))?;
     Ok(Entry { key, values: vec![json(body)] })
 }
 

@@ -4,14 +4,15 @@
 use std::io;
 use std::io::BufRead;
 
+use crate::kv::import::layout::SKIP_ADVICE;
 use crate::kv::import::text::refused;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 /// What may stand between columns.
-const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
 /// Rows of a sample that are compared.
-const SAMPLE_ROWS: usize = 50;
+pub const SAMPLE_ROWS: usize = 50;
 
 /// A file of rows.
 pub struct Table<R> {
@@ -23,6 +24,8 @@ pub struct Table<R> {
     after_cr: bool,
     /// A space stands behind each separator and belongs to no field.
     is_spaced: bool,
+    /// Rows of a sheet are counted, not lines.
+    is_sheet: bool,
     fields: Fields,
 }
 
@@ -31,6 +34,7 @@ pub struct Table<R> {
 pub struct Fields {
     text: Vec<u8>,
     ends: Vec<usize>,
+    begins_quoted: bool,
 }
 
 impl Fields {
@@ -50,9 +54,15 @@ impl Fields {
         (0..self.len()).filter_map(|at| self.get(at))
     }
 
+    /// Whether the first one was in quotes.
+    pub fn begins_quoted(&self) -> bool {
+        self.begins_quoted
+    }
+
     fn clear(&mut self) {
         self.text.clear();
         self.ends.clear();
+        self.begins_quoted = false;
     }
 
     fn end(&mut self) {
@@ -82,7 +92,12 @@ pub struct Row {
 impl<R: BufRead> Table<R> {
     /// Reads rows with this separator, from this line on.
     pub fn new(from: R, separator: u8, line: u64) -> Self {
-        Self { from, separator, line, after_cr: false, is_spaced: false, fields: Fields::default() }
+        Self { from, separator, line, after_cr: false, is_spaced: false, is_sheet: false, fields: Fields::default() }
+    }
+
+    /// Reads a sheet that was converted to CSV, from this row on.
+    pub fn of_sheet(from: R, row: u64) -> Self {
+        Self { is_sheet: true, ..Self::new(from, b',', row) }
     }
 
     /// The same from the header row of a file, which shows whether people put a space behind each separator.
@@ -99,6 +114,11 @@ impl<R: BufRead> Table<R> {
     /// What stands between columns.
     pub fn separator(&self) -> u8 {
         self.separator
+    }
+
+    /// Whether a space follows each separator of the header row.
+    pub fn is_spaced(&self) -> bool {
+        self.is_spaced
     }
 
     /// The fields of the row that was read last.
@@ -142,11 +162,14 @@ impl<R: BufRead> Table<R> {
                 match (state, *byte) {
                     (State::Quoted, b'"') => state = State::Closed,
                     (State::Quoted, byte) => {
-                        self.line += u64::from(byte == b'\n');
+                        self.line += u64::from(byte == b'\n' && !self.is_sheet);
                         self.fields.text.push(byte);
                     }
                     (State::Begin, b' ') if self.is_spaced => {}
-                    (State::Begin, b'"') => (state, quoted_at) = (State::Quoted, self.line),
+                    (State::Begin, b'"') => {
+                        (state, quoted_at) = (State::Quoted, self.line);
+                        self.fields.begins_quoted |= self.fields.ends.is_empty();
+                    }
                     (State::Closed, b'"') => {
                         state = State::Quoted;
                         self.fields.text.push(b'"');
@@ -162,11 +185,8 @@ impl<R: BufRead> Table<R> {
                         break;
                     }
                     (State::Closed, _) => {
-                        let what_to_do = "a quote within a field is written twice";
-                        let line = self.line;
-                        return Err(refused(format!(
-                            "line {line}: text follows the closing quote of a field; {what_to_do}"
-                        )));
+                        let what = "text follows the closing quote of a field; a quote within a field is written twice";
+                        return Err(refused(format!("line {}: {what}", self.line)));
                     }
                     (State::Begin | State::Plain, byte) => {
                         state = State::Plain;
@@ -191,7 +211,7 @@ impl<R: BufRead> Table<R> {
 ///
 /// # Errors
 /// Where it could be more than one, or the first row is a title and no header.
-pub fn separator_of(sample: &[u8]) -> io::Result<u8> {
+pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
     let mut fits: Vec<(u8, usize, bool)> = Vec::new();
     let mut below_a_title = None;
     for separator in SEPARATORS {
@@ -217,8 +237,9 @@ pub fn separator_of(sample: &[u8]) -> io::Result<u8> {
         }
     }
     if let (Some(columns), []) = (below_a_title, fits.as_slice()) {
-        let names = "the first row must have the names of the columns";
-        return Err(refused(format!("line 1 has one column, and the rows below it have {columns}; {names}")));
+        return Err(refused(format!(
+            "line {line} has one column, and the rows below it have {columns}; {SKIP_ADVICE}"
+        )));
     }
     let even: Vec<_> = fits.iter().filter(|(_, _, is_even)| *is_even).collect();
     match (fits.as_slice(), even.as_slice()) {
@@ -228,7 +249,7 @@ pub fn separator_of(sample: &[u8]) -> io::Result<u8> {
             let names: Vec<_> =
                 all.iter().map(|(separator, columns, _)| format!("{columns} with {}", shown(*separator))).collect();
             let question = "say what stands between the columns (`--separator`)";
-            Err(refused(format!("line 1: the header has {}; {question}", names.join(", "))))
+            Err(refused(format!("line {line}: the header has {}; {question}", names.join(", "))))
         }
     }
 }

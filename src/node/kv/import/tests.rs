@@ -6,6 +6,9 @@ use super::rows::{Entry, Format, Rows, Shape};
 use super::text::Encoding;
 use ringfort_proto::kv::object::Action;
 
+mod layouts;
+mod workbooks;
+
 const NOW_MS: u64 = 1_800_000_000_000;
 
 fn shape(format: Format, key: Option<&str>) -> Shape {
@@ -125,7 +128,7 @@ fn a_header_that_is_none_is_refused_with_the_reason() {
     assert_eq!(refused("a,b,a\n1,2,3\n"), "columns 1 and 3 of the header row have the same name, `a`");
     assert!(refused("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
     assert!(
-        refused("Inventory of 2024\nid;n\n1;a\n").starts_with("line 1 has one column, and the rows below it have 2")
+        refused("Inventory of 2024\n1;a\n2;b\n").starts_with("line 1 has one column, and the rows below it have 2")
     );
     assert_eq!(csv(b"note\na; b\nc\n").unwrap().len(), 2, "a list of texts");
     let shape = shape(Format::Csv, Some("x"));

@@ -35,14 +35,42 @@ impl Encoding {
     }
 }
 
+/// The first bytes of a zip archive, and so of a workbook.
+pub const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
+pub(super) const ZIP_ARCHIVE: &str = "this is a zip archive, not an .xlsx workbook; unpack it first (`unzip`)";
+pub(super) const OTHER_SPREADSHEET: &str =
+    "Ringfort does not read .ods or .xlsb; open the file and save it as .xlsx or \"CSV UTF-8\"";
+const WEB_PAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often gives \
+                        such a page";
+
 /// What a file begins with when it is no text, and what to do with it.
 const NO_TEXT: [(&[u8], &str); 2] = [
+    (ZIP_MAGIC, ZIP_ARCHIVE),
     (
-        b"PK\x03\x04",
-        "this is a workbook or a zip archive; save a workbook as \"CSV UTF-8\", unpack an archive (`unzip`)",
+        b"\xd0\xcf\x11\xe0",
+        "this is an old workbook (.xls) or one with a password; save it as .xlsx without a password, or as \"CSV UTF-8\"",
     ),
-    (b"\xd0\xcf\x11\xe0", "this is an old workbook, not text; open it and save it as \"CSV UTF-8\""),
 ];
+
+/// The tags that pages begin with. Other names in angle brackets occur in headers, such as `<TICKER>,<DATE>`.
+const PAGE_TAGS: [&str; 14] =
+    ["html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form", "h1", "p", "error"];
+
+/// Whether the first bytes of an unpacked file are those of an HTML or XML page.
+#[must_use]
+pub fn is_web_page(head: &[u8]) -> bool {
+    let mark = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
+    // Without zero bytes, the tags of UTF-16 are ASCII.
+    let letters = head.iter().skip(mark).filter(|byte| **byte != 0).skip_while(|byte| byte.is_ascii_whitespace());
+    let begin: Vec<u8> = letters.take(16).map(u8::to_ascii_lowercase).collect();
+    let Some(tag) = begin.strip_prefix(b"<") else { return false };
+    let is_tag = |name: &&str| match tag.strip_prefix(name.as_bytes()) {
+        Some([b'>', b',' | b';' | b'\t' | b'|', ..]) => false,
+        Some([next, ..]) => *next == b'>' || next.is_ascii_whitespace(),
+        Some([]) | None => false,
+    };
+    ["!doctype", "?xml", "!--"].iter().any(|name| tag.starts_with(name.as_bytes())) || PAGE_TAGS.iter().any(is_tag)
+}
 
 /// A file as UTF-8 text, without the mark that it may begin with.
 pub struct Text<R> {
@@ -88,6 +116,9 @@ impl<R: Read> Text<R> {
         if let Some(advice) = compressed::advice(&text.raw) {
             return Err(refused(advice));
         }
+        if is_web_page(&text.raw) {
+            return Err(refused(WEB_PAGE.to_owned()));
+        }
         text.is_marked = encoding_rs::Encoding::for_bom(&text.raw).is_some();
         // Letters of two bytes each, the upper ones zero: nothing else looks like this.
         let is_wide = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
@@ -106,6 +137,20 @@ impl<R: Read> Text<R> {
     /// Whether the file begins with a mark.
     pub fn is_marked(&self) -> bool {
         self.is_marked
+    }
+
+    /// The text ahead, and whether the file ends with it. Unlike `fill_buf`, it is not short at the end of a piece.
+    ///
+    /// # Errors
+    /// The file cannot be read or decoded.
+    pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
+        self.fill_buf()?;
+        if self.text_at > 0 && !self.finished {
+            let mut rest = self.text.split_off(self.text_at);
+            rest.extend_from_slice(self.fill_buf()?);
+            (self.text, self.text_at) = (rest, 0);
+        }
+        Ok((self.text.get(self.text_at..).unwrap_or_default(), self.finished))
     }
 
     fn read_piece(&mut self) -> io::Result<()> {
