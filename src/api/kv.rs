@@ -131,7 +131,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     Ok(response)
 }
 
-fn absent() -> Problem {
+pub(crate) fn absent() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value")
 }
 
@@ -142,7 +142,7 @@ fn one_of(value: &Value, number: usize) -> Result<Response, Problem> {
     Ok(response)
 }
 
-fn all(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
+pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
     let mut live = value.object.live(value.now_ms);
     let first = live.next();
     let several = live.next().is_some();
@@ -192,12 +192,17 @@ fn siblings(value: &Value) -> serde_json::Value {
 /// A value as it was stored, in a form that no browser executes.
 fn raw(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
+    harmless(content_type, sibling.coding(), body)
+}
+
+/// Any bytes of users under their type, in a form that no browser executes.
+pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
     // The gate and the server add theirs: the table would grow on every read.
     headers.reserve(12);
-    if !sibling.coding().is_empty() {
-        headers.insert(header::CONTENT_ENCODING, header_value(sibling.coding()));
+    if !coding.is_empty() {
+        headers.insert(header::CONTENT_ENCODING, header_value(coding));
     }
     let executable = is_executable(content_type);
     let served = if executable || content_type.is_empty() {
@@ -237,7 +242,7 @@ fn is_executable(content_type: &str) -> bool {
 }
 
 /// Header values come from checked input or from us.
-fn header_value(text: &str) -> HeaderValue {
+pub(crate) fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
 }
 
@@ -323,7 +328,7 @@ fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Ve
     Ok(Some([&[caller.via as u8], caller.name.as_bytes(), b"\0", key.as_bytes()].concat()))
 }
 
-fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Problem> {
+pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Problem> {
     let bad = || Problem::bad_request("bad_header", format!("the header {name} is not plain text"));
     headers.get(name).map(|value| value.to_str().map_err(|_invalid| bad())).transpose()
 }

@@ -22,7 +22,7 @@ pub(crate) fn build(files: &[&Routes]) -> Value {
     let mut paths = Map::new();
     let endpoints = files.iter().flat_map(|file| file.endpoints);
     for Endpoint { route, describe, .. } in endpoints.filter(|endpoint| !is_empty_key(endpoint.route.path)) {
-        let path = route.path.replace("{*key}", "{key}");
+        let path = route.path.replace("{*", "{");
         let entry = paths.entry(path.clone()).or_insert_with(|| json!({}));
         if let Value::Object(methods) = entry {
             methods.insert(route.method.to_ascii_lowercase(), operation(route, &path, describe()));
@@ -157,6 +157,8 @@ fn need_in_words(need: Need) -> String {
         | Need::WriteValues
         | Need::ReadData
         | Need::Data
+        | Need::ReadRoutes
+        | Need::Routes
         | Need::Observe
         | Need::Operate
         | Need::Admin => scopes,

@@ -11,6 +11,7 @@ use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
     rescue, ring, shared, status, tasks, timeline, transfer, update,
 };
+use crate::{documents, routing as route_table};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
@@ -27,11 +28,13 @@ static FILES: &[&Routes] = &[
     &cluster::ROUTES,
     &config::ROUTES,
     &crashes::ROUTES,
+    &documents::ROUTES,
     &events::ROUTES,
     &logs::ROUTES,
     &nodes::ROUTES,
     &rescue::ROUTES,
     &ring::ROUTES,
+    &route_table::ROUTES,
     &shared::ROUTES,
     &status::ROUTES,
     &tasks::ROUTES,
@@ -100,13 +103,13 @@ mod tests {
         for endpoint in endpoints.filter(|endpoint| !is_empty_key(endpoint.route.path)) {
             let route = &endpoint.route;
             let name = format!("{} {}", route.method, route.path);
-            let path = route.path.replace("{*key}", "{key}");
+            let path = route.path.replace("{*", "{");
             let operation = &document["paths"][&path][route.method.to_ascii_lowercase()];
             let responses = operation["responses"].as_object().unwrap();
             assert!(responses.keys().any(|status| status.starts_with('2')), "{name} never succeeds");
             for (status, response) in responses {
                 assert!(!response["description"].as_str().unwrap().is_empty(), "{name} {status}");
-                let bare = ["204", "304"].contains(&status.as_str());
+                let bare = ["204", "304", "307"].contains(&status.as_str());
                 let content = response["content"].as_object();
                 assert_eq!(content.is_none(), bare, "{name} {status} has no content type");
                 for (media, content) in content.into_iter().flatten() {

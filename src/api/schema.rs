@@ -42,6 +42,9 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         ),
         "name" if route.starts_with("/v1/buckets/") => (of("bucket_name"), "The bucket", "airports"),
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),
+        "name" if route.starts_with("/v1/documents/") => (of("bucket_name"), "The document", "tariff"),
+        "number" => (of("positive"), "The version", "43"),
+        "path" => (of("text"), "What the rules of the routing table are matched against", "stations/EDDF"),
         "name" => (of("name"), "The name", "alice"),
         "id" => (of("text"), "The number or the name", "7"),
         "order" => (

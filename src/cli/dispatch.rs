@@ -1,5 +1,6 @@
 //! Runs every command but `run`, which starts a node.
 
+use crate::documents;
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -67,6 +68,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Backup(options) => backup::make(&client()?, options).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
+        Command::Document(command) => documents::document(&client()?, command, as_json).await,
+        Command::Route(command) => documents::route(&client()?, command, as_json).await,
         Command::Task(command) => tasks::task(&client()?, command, as_json).await,
         Command::Programs => tasks::programs(&client()?, as_json).await,
         Command::Load(options) => load::load(&client()?, options, as_json).await,

@@ -22,6 +22,7 @@ pub mod crashes;
 pub mod dev;
 pub mod dispatch;
 pub mod doctor;
+pub mod documents;
 pub mod events;
 pub mod install;
 mod invite;
@@ -109,7 +110,7 @@ impl Global {
 }
 
 /// Commands by purpose. Help shows them so.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Run",
         &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "manual", "version"],
@@ -132,6 +133,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         ],
     ),
     ("Data", &["bucket", "kv", "import", "export", "backup", "restore", "load"]),
+    ("Configuration for devices", &["document", "route"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update"]),
@@ -252,6 +254,12 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<update::UpdateCommand>,
     },
+    /// Configuration with versions that each hold from a given time
+    #[command(subcommand)]
+    Document(documents::DocumentCommand),
+    /// The table that says where requests of devices go
+    #[command(subcommand)]
+    Route(documents::RouteCommand),
     /// Run a command on one machine at a time; another takes over if it fails
     Alone(alone::AloneArguments),
     /// Jobs that run by a schedule, once for the whole cluster

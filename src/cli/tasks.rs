@@ -143,14 +143,14 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
     print_table(answer.get("programs"), head, row, "no program has sent a heartbeat lately")
 }
 
-fn read<T: DeserializeOwned>(answer: Option<&Value>) -> Result<T, Failure> {
+pub(crate) fn read<T: DeserializeOwned>(answer: Option<&Value>) -> Result<T, Failure> {
     let read = T::deserialize(answer.unwrap_or(&Value::Null));
     read.map_err(|error| {
         Failure::new(Exit::BadData, format!("the answer is not understood: {error}; `--json` shows it"))
     })
 }
 
-fn text(value: Option<impl ToString>) -> String {
+pub(crate) fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
 
@@ -159,7 +159,7 @@ fn cell(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.replace(char::is_control, " ") }
 }
 
-fn print_table<T: DeserializeOwned, const N: usize>(
+pub(crate) fn print_table<T: DeserializeOwned, const N: usize>(
     list: Option<&Value>,
     head: [&str; N],
     row: fn(T) -> [String; N],

@@ -21,6 +21,7 @@ pub mod asset;
 pub mod chart;
 pub mod crashes;
 pub mod data;
+pub mod documents;
 pub mod form;
 pub mod inside;
 pub mod live;
@@ -121,6 +122,18 @@ static ROUTES: &[Route] = &[
     }),
     Route::new("POST", data::KEEP, Need::Data, "Keep one of several values", || post(data::edit::keep)),
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
+    Route::new("GET", documents::LIST, Need::ReadData, "All documents", || get(documents::list)),
+    Route::new("POST", documents::LIST, Need::Data, "Make a document", || post(documents::make)),
+    Route::new("GET", documents::ONE, Need::ReadData, "A document's versions, a diff and an editor", || {
+        get(documents::show)
+    }),
+    Route::new("POST", documents::ONE, Need::Data, "Add, cancel or remove a version", || post(documents::change)),
+    Route::new("GET", documents::ROUTES, Need::ReadRoutes, "The routing table, and where a path leads", || {
+        get(documents::show)
+    }),
+    Route::new("POST", documents::ROUTES, Need::Routes, "Replace it, or cancel a staged one", || {
+        post(documents::change)
+    }),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
     Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),
     Route::new("POST", tasks::ACTION, Need::Operate, "Run a task now, pause or resume it", || post(tasks::act)),

@@ -147,10 +147,13 @@ const MENU: [Entry; 6] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 18] = [
+const TABS: [Entry; 21] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
+    entry(Section::Data, "Data", "/data", Need::ReadData),
+    entry(Section::Data, "Documents", "/documents", Need::ReadData),
+    entry(Section::Data, "Routes", "/routes", Need::ReadData),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Activity, "Tasks", "/tasks", Need::Observe),
     entry(Section::Activity, "Timeline", "/timeline", Need::Observe),

@@ -5,6 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::thread;
+use std::time::Duration;
 use std::time::Instant;
 
 use axum::body::HttpBody;
@@ -13,6 +14,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
+use crate::long_poll;
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Direct, RefusedRequest, Route, Row, Table};
 use crate::{admission, cookie, cors, host, origin, reach};
@@ -133,7 +135,7 @@ impl Gate {
         run: impl AsyncFnOnce(Request) -> Response,
     ) -> Response {
         let (gate, route) = (self, row.route);
-        let _work = flight::begin_work(route.operation as usize);
+        let work = flight::begin_work(route.operation as usize);
         let _panics = PanicCounter { node: &gate.node, operation: route.operation, started };
         drill::meet_request();
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
@@ -146,14 +148,21 @@ impl Gate {
             }
             Err(problem) => Err(problem),
         };
+        let mut waited = Duration::ZERO;
         let mut response = match slot {
             Ok(slot) => {
                 let credential = request.extensions().get().and_then(Caller::credential);
-                let response = admission::download::guard(&gate.node, credential, run(request).await);
+                let mut response = run(request).await;
                 if let Some(slot) = slot {
                     slot.release();
                 }
-                response
+                if let Some(later) = long_poll::take(&response) {
+                    let began = time::mono();
+                    drop(work);
+                    response = later.await;
+                    waited = began.elapsed();
+                }
+                admission::download::guard(&gate.node, credential, response)
             }
             Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
@@ -164,7 +173,11 @@ impl Gate {
         if route.need != Need::Nothing {
             tell_age(&gate.node, &mut response);
         }
-        gate.node.telemetry().answered(route.operation, response.status().as_u16(), started.elapsed());
+        gate.node.telemetry().answered(
+            route.operation,
+            response.status().as_u16(),
+            started.elapsed().saturating_sub(waited),
+        );
         if is_for_devices(route.need) {
             note_refusal(&gate.node, &response, from);
         }
@@ -185,7 +198,7 @@ fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => None,
         StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED => None,
         // Whether there is a value is a question like another.
-        StatusCode::NOT_FOUND if code == "no_such_key" => None,
+        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version") => None,
         status if status.is_server_error() => Some(Fault::Ours),
         _ => Some(Fault::Theirs),
     }

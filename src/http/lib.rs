@@ -19,6 +19,7 @@ pub mod host;
 pub mod lines;
 pub mod lingering_close;
 pub mod logs;
+pub mod long_poll;
 pub mod malformed;
 pub mod origin;
 pub mod path;

@@ -1,6 +1,7 @@
 //! The background tasks that run as long as the node does. Each is restarted after a panic.
 
 use crate::control::Control;
+use crate::documents::DocumentService;
 use crate::kv::backup::Backups;
 use crate::tasks::TaskService;
 use crate::{Node, worker};
@@ -20,6 +21,7 @@ pub fn keep_all(node: &Node) {
     kept("operators", node, Node::keep_operators);
     kept("updates", node, Node::keep_updates);
     kept("tasks", node.tasks(), TaskService::run);
+    kept("documents", node.documents(), DocumentService::run);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }

@@ -70,16 +70,21 @@ impl Control {
         if view.named(bucket).is_ok() {
             return Ok(view);
         }
+        self.catch_up_if_possible().await;
+        let view = self.view();
+        view.named(bucket)?;
+        Ok(view)
+    }
+
+    /// Comes as far as the leader, where there is one. Callers that ask at the same time share one question.
+    pub(crate) async fn catch_up_if_possible(&self) {
         let ask = async {
             if let Err(error) = self.group.catch_up().await {
-                tracing::debug!(%error, "a bucket that is not known here is taken for missing");
+                tracing::debug!(%error, "what is not known here is taken for missing");
             }
         };
         // Boxed, as each request would carry its size.
         Box::pin(self.catch_ups.after_now(ask)).await;
-        let view = self.view();
-        view.named(bucket)?;
-        Ok(view)
     }
 
     /// Takes up every view as it comes, so that those who wait for one hear of it.

@@ -35,6 +35,7 @@ use crate::diagnostics::telemetry::Telemetry;
 use crate::diagnostics::timeline::Timeline;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
+use crate::documents::DocumentService;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
@@ -58,6 +59,7 @@ pub mod cluster;
 pub mod control;
 pub mod diagnostics;
 pub mod disk;
+pub mod documents;
 pub mod error;
 pub mod kv;
 pub mod open;
@@ -90,6 +92,7 @@ struct Inner {
     permits: Arc<Permits>,
     keys: Keys,
     tasks: Arc<TaskService>,
+    documents: Arc<DocumentService>,
     backups: Arc<Backups>,
     stopping: Stopping,
     upkeep: Upkeep,
@@ -199,6 +202,11 @@ impl Node {
     #[must_use]
     pub fn tasks(&self) -> &Arc<TaskService> {
         &self.0.tasks
+    }
+
+    #[must_use]
+    pub fn documents(&self) -> &Arc<DocumentService> {
+        &self.0.documents
     }
 
     #[must_use]

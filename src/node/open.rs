@@ -4,48 +4,30 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
-
+use self::assemble::{Stored, assemble};
+use crate::Node;
 use crate::access::certificate::Authority;
-use crate::access::departure;
-use crate::access::refusals::Refusals;
-use crate::access::session::SignIns;
 use crate::cluster::announce::{Declaration, Reached};
 use crate::cluster::clock::WallClock;
 use crate::cluster::durability::{DurabilityState, Opened};
-use crate::cluster::handle::Cluster;
 use crate::cluster::join::{Applicant, JoinError};
 use crate::cluster::peers::{Lanes, Post, Way};
 use crate::cluster::{damaged_files, join};
-use crate::control::Control;
-use crate::diagnostics::crashes::last_words::Ends;
 use crate::diagnostics::drill;
-use crate::diagnostics::inside::InsideCache;
-use crate::diagnostics::mail::{Mail, MailOptions};
+use crate::diagnostics::mail::MailOptions;
 use crate::diagnostics::snmp::Master;
 use crate::diagnostics::support::Support;
-use crate::diagnostics::telemetry::{OPERATIONS, Telemetry};
-use crate::diagnostics::top_clients::Counted;
-use crate::disk::DataDisk;
+use crate::diagnostics::telemetry::OPERATIONS;
 use crate::error::NodeError;
-use crate::kv::Keys;
-use crate::kv::admission::Permits;
-use crate::kv::backup::Backups;
-use crate::stopping::Stopping;
-use crate::tasks::TaskService;
-use crate::update::{UpdateOptions, Updates};
-use crate::{Inner, Node, Upkeep, Who};
-use ringfort_base::checksum::HmacKey;
+use crate::update::UpdateOptions;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
-use ringfort_base::redact::Redacted;
 use ringfort_base::{flight, rng, time};
 use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group;
@@ -70,8 +52,8 @@ use ringfort_store::journal::{JournalError, Report, recovery};
 use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::MemoryFile;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
-use ringfort_store::roots::Roots;
 
+mod assemble;
 mod copies;
 mod first;
 mod life;
@@ -305,89 +287,6 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     node.cluster().joins_by(lanes);
     way.post.node_is(node.clone());
     Ok(OpenNode { node, dir, way, said })
-}
-
-/// What was opened in the data directory.
-struct Stored {
-    store: DiskStore,
-    group: Group,
-    marks: MarksFile,
-    durability: DurabilityState,
-    clock: WallClock,
-    context_secret: Redacted<HmacKey>,
-}
-
-/// Builds the subsystems, each from those before it.
-fn assemble(
-    options: NodeOptions,
-    identity: Identity,
-    authority: Authority,
-    stored: Stored,
-) -> Result<Node, NodeOpenError> {
-    let Stored { store, group, marks, durability, clock, context_secret } = stored;
-    let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
-    let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
-    let (store, stopping, settings) = (Arc::new(store), Stopping::default(), watch::Sender::default());
-    let permits = Arc::new(Permits::new());
-    let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
-    let sight = watch::Sender::default();
-    let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
-    let cluster =
-        Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability, sight).map_err(no_entropy)?);
-    let keys =
-        Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
-    let keys = keys.map_err(no_entropy)?;
-    let (data, changes) = (options.data.clone(), settings.subscribe());
-    let tasks =
-        Arc::new(TaskService::open(data, control.clone(), cluster.clone(), keys.clone(), changes, stopping.clone()));
-    let backups = Arc::new(Backups::new(
-        options.backups,
-        control.clone(),
-        cluster.clone(),
-        keys.clone(),
-        tasks.clone(),
-        disk.clone(),
-        permits.clone(),
-        stopping.clone(),
-    ));
-    Ok(Node(Arc::new(Inner {
-        identity,
-        authority,
-        store,
-        control,
-        cluster,
-        disk,
-        permits,
-        keys,
-        tasks,
-        backups,
-        stopping,
-        clock,
-        settings,
-        upkeep: Upkeep::default(),
-        telemetry: Telemetry::default(),
-        series: Mutex::default(),
-        beat: watch::Sender::new(0),
-        addresses: OnceLock::new(),
-        closed: watch::Sender::new(false),
-        sign_ins: SignIns::new().map_err(NodeOpenError::SignIns)?,
-        insides: InsideCache::default(),
-        activity: Default::default(),
-        refusals: Refusals::default(),
-        top_clients: Counted::default(),
-        roots: Roots::note(&options.data),
-        files: Mutex::default(),
-        data_dir: options.data,
-        updates: Updates::new(options.updates),
-        bundles: Default::default(),
-        support: options.support,
-        mail: Mail::new(options.mail),
-        snmp: options.snmp,
-        reloads: OnceLock::new(),
-        ends: Ends::default(),
-        boxes: Default::default(),
-        last_minutes: Default::default(),
-    })))
 }
 
 /// Who this node is, and what is known before it is open.

@@ -21,6 +21,7 @@ use crate::control::part::Pause;
 use crate::control::rejection::Reason;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
+use crate::documents::DocumentCommand;
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
 use crate::tasks::TaskError;
 use crate::tasks::state::{TaskCommand, Tasks};
@@ -33,6 +34,7 @@ mod access;
 mod audit_text;
 mod buckets;
 pub mod bytes;
+mod documents;
 pub mod election;
 pub mod format;
 pub mod layout;
@@ -280,6 +282,7 @@ pub enum Command {
     Task(TaskCommand),
     /// Lets the cluster use newer formats. Every variant below this one needs a level: see [`Command::level`].
     RaiseLevel(Format),
+    Document(DocumentCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -300,12 +303,16 @@ pub enum Applied {
     AdmittedBefore(NodeId),
     /// It happened; no state is different but the audit.
     Noted,
+    /// A document has a new version with this number.
+    VersionAdded(u64),
 }
 
 impl Applied {
     fn outcome(self) -> Option<Outcome> {
         match self {
-            Self::Made | Self::TokenAdded(_) | Self::InviteAdded(_) | Self::Admitted(_) => Some(Outcome::Made),
+            Self::Made | Self::TokenAdded(_) | Self::InviteAdded(_) | Self::Admitted(_) | Self::VersionAdded(_) => {
+                Some(Outcome::Made)
+            }
             Self::Changed => Some(Outcome::Changed),
             Self::Unchanged | Self::AdmittedBefore(_) => None,
             Self::Removed => Some(Outcome::Removed),
@@ -463,6 +470,7 @@ impl State {
             Command::Update(command) => self.update(command),
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseLevel(format) => self.raise_level(format),
+            Command::Document(command) => self.apply_to_documents(command),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

@@ -12,6 +12,7 @@ pub mod access;
 pub mod cluster;
 pub mod control;
 pub mod diagnostics;
+pub mod documents;
 pub mod kv;
 pub mod message;
 pub mod mutant;

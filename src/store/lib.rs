@@ -5,6 +5,7 @@ pub mod crashes;
 pub mod damage;
 pub mod data_dir;
 pub mod disk;
+pub mod documents;
 pub mod identity;
 pub mod index;
 pub mod journal;

@@ -42,6 +42,7 @@ mod crash;
 mod crashes;
 mod damage;
 mod device_nodes;
+mod documents;
 mod events;
 mod failures;
 mod full_disk;

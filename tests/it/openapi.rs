@@ -91,6 +91,8 @@ async fn answers_are_what_the_document_says() {
         ("POST", "/v1/tasks/airports/run", json!({})),
         ("POST", "/v1/tasks/airports/take?as=1.10000.worker&wait=9s", json!({})),
         ("POST", "/v1/tasks/airports/done", json!({ "fence": 1, "outcome": "ok" })),
+        ("PUT", "/v1/documents/airports", json!({ "open": true })),
+        ("PUT", "/v1/routes", json!({ "rules": [{ "path": "/*", "to": "bucket:airports" }] })),
         ("PUT", "/v1/users/alice", json!({ "scopes": ["admin"], "password": "correct horse battery" })),
         ("POST", "/v1/tokens", json!({ "name": "line-3", "scopes": ["device:write"], "ttl": "1h" })),
     ] {

@@ -79,6 +79,8 @@ fn opens(need: Need) -> Vec<Scope> {
         Need::Observe => vec![DataRead, Data, Operate, Support, Admin],
         Need::Operate => vec![Operate, Admin],
         Need::Admin => vec![Admin],
+        Need::ReadRoutes => vec![Scope::Routes, DataRead, Data, Admin],
+        Need::Routes => vec![Scope::Routes, Admin],
         Need::Owner => vec![],
     }
 }
@@ -453,6 +455,9 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/updates", "POST", "/v1/update"),
     ("/settings/updates/order", "POST", "/v1/update/{order}"),
     ("/tasks/{name}/{action}", "POST", "/v1/tasks/{name}/run"),
+    ("/documents", "PUT", "/v1/documents/{name}"),
+    ("/documents/{name}", "PUT", "/v1/documents/{name}"),
+    ("/routes", "PUT", "/v1/routes"),
     ("/support", "POST", "/v1/debug/bundle"),
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];

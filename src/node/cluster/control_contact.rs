@@ -31,6 +31,8 @@ fn goes_without(caller: &Caller, need: Need) -> bool {
             | Need::AnyValues
             | Need::ReadData
             | Need::Data
+            | Need::ReadRoutes
+            | Need::Routes
             | Need::Observe
             | Need::Metrics
             | Need::SignedIn

@@ -105,6 +105,7 @@ impl Node {
             | Id::Invites
             | Id::Audit
             | Id::Tasks
+            | Id::Documents
             | Id::Certificates
             | Id::History
             | Id::Door => (None, None),

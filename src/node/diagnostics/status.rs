@@ -188,7 +188,7 @@ impl Node {
         let gauge = |name, help, value| Gauge { name, help, value };
         let counts = &self.0.upkeep.repair.counts;
         let repair = |name, help, of: fn(&Counts) -> &AtomicU64| gauge(name, help, of(counts).load(Ordering::Relaxed));
-        self.0.telemetry.prometheus(&[
+        let mut gauges = vec![
             gauge("ringfort_journal_records_total", "Records made durable.", status.journal.records),
             gauge("ringfort_journal_syncs_total", "Commit groups made durable, one sync each.", status.journal.groups),
             gauge("ringfort_journal_bytes_total", "Bytes of records made durable.", status.journal.bytes),
@@ -220,6 +220,8 @@ impl Node {
             gauge("ringfort_alarms", "Alarms raised now.", status.alarms.len() as u64),
             gauge("ringfort_tasks", "Tasks running now.", worker::running() as u64),
             gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
-        ])
+        ];
+        gauges.extend(self.documents().gauges());
+        self.0.telemetry.prometheus(&gauges)
     }
 }

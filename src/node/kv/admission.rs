@@ -29,6 +29,8 @@ const REQUESTS_WAITING_MAX: usize = CONNECTIONS_MAX;
 /// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
 /// at once: without the wait a node would do little else than refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Requests that wait for a change. They leave a twentieth of the connections to other requests.
+const LONG_POLLS_MAX: usize = CONNECTIONS_MAX - CONNECTIONS_MAX / 20;
 /// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
 const LISTS_MAX: usize = 32;
 /// Questions of other nodes for rows that are answered at once, apart from lists of this node's own: were they to wait for
@@ -57,6 +59,7 @@ pub struct Permits {
     events: Arc<Semaphore>,
     owner_streams: Arc<Semaphore>,
     log_searches: Arc<Semaphore>,
+    long_polls: Arc<Semaphore>,
 }
 
 impl Permits {
@@ -76,6 +79,7 @@ impl Permits {
             events: free(EVENT_STREAMS_MAX),
             owner_streams: free(OWNER_STREAMS_MAX),
             log_searches: free(LOG_SEARCHES_MAX),
+            long_polls: free(LONG_POLLS_MAX),
         }
     }
 
@@ -105,6 +109,12 @@ impl Permits {
     /// [`NodeError::Busy`] where all are taken.
     pub fn enter_live(&self, caller: &Caller) -> Result<Permit, NodeError> {
         take(self.streams_of(caller, &self.live), 1)
+    }
+
+    /// A place for a request that waits for a change; none where all are taken.
+    #[must_use]
+    pub fn enter_long_poll(&self) -> Option<Permit> {
+        take(&self.long_polls, 1).ok()
     }
 
     /// A turn to look through a book.

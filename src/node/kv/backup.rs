@@ -13,6 +13,7 @@ use crate::access::Caller;
 use crate::cluster::handle::Cluster;
 use crate::control::Control;
 use crate::disk::DataDisk;
+use crate::documents::DocumentService;
 use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
@@ -25,6 +26,7 @@ use crate::worker;
 use ringfort_base::{release, time};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::backup::Schedule;
 
 mod claim;
@@ -44,6 +46,7 @@ pub struct Backups {
     cluster: Arc<Cluster>,
     keys: Keys,
     tasks: Arc<TaskService>,
+    documents: Arc<DocumentService>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
@@ -80,12 +83,13 @@ impl Backups {
         cluster: Arc<Cluster>,
         keys: Keys,
         tasks: Arc<TaskService>,
+        documents: Arc<DocumentService>,
         disk: Arc<DataDisk>,
         permits: Arc<Permits>,
         stopping: Stopping,
     ) -> Self {
         let (failed, good_ms, attempts) = (Mutex::default(), AtomicU64::new(time::steady_ms().0), Attempts::default());
-        Self { control, cluster, keys, tasks, disk, permits, stopping, schedule, failed, good_ms, attempts }
+        Self { control, cluster, keys, tasks, documents, disk, permits, stopping, schedule, failed, good_ms, attempts }
     }
 
     /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
@@ -122,9 +126,9 @@ impl Backups {
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let keys = self.keys.clone();
+        let (keys, documents) = (self.keys.clone(), Arc::clone(&self.documents));
         worker::feed("backup", to.clone(), async move {
-            let mut saved = Ok(writer);
+            let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in state.visible_buckets() {
                 // Half of a bucket would later pass for all of it.
                 if view.check_open(name).is_err() {
@@ -177,4 +181,22 @@ async fn save(
         }
         tokio::time::sleep(took).await;
     }
+}
+
+async fn save_documents(
+    mut writer: Writer,
+    service: &DocumentService,
+    documents: &Documents,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for (name, document) in &documents.all {
+        for version in &document.versions {
+            writer.part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?)).map_err(failed)?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
 }

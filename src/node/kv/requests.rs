@@ -14,6 +14,7 @@ use crate::kv::Keys;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
 use crate::kv::mint::{Minted, Rule, Version};
+use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::{checksum, rng, time};
@@ -174,6 +175,21 @@ impl Keys {
         let place = IndexKey::new(bucket.id, key);
         let update = self.update_of(bucket, &place, action, WriteOptions::default())?;
         self.write(view, WriteRequest::new(place, update, None)).await.map(drop)
+    }
+
+    /// Reads a value of a bucket that no request can name.
+    pub(crate) async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
+        let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
+        let (object, wall_ms) = (self.read_place(&IndexKey::new(id, key)).await?, time::wall_ms());
+        Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
+    }
+
+    /// What a read quorum holds of a place.
+    pub(crate) async fn read_place(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        if self.is_alone(self.view().assignment(place.partition())) {
+            return Ok(self.0.store.read(place)?);
+        }
+        self.read_object(place, Level::default(), now_ms() + time::millis(OPERATION_BUDGET)).await
     }
 
     /// How many values the nearest owner has of a key, where there are several.

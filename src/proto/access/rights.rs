@@ -113,6 +113,7 @@ enum Right {
     Admin,
     DataRead,
     Only(Area),
+    Routes,
 }
 
 impl From<Rights> for Vec<Right> {
@@ -125,6 +126,7 @@ impl From<Rights> for Vec<Right> {
             Scope::Support => Right::Support,
             Scope::Admin => Right::Admin,
             Scope::DataRead => Right::DataRead,
+            Scope::Routes => Right::Routes,
         };
         rights.scopes.into_iter().map(scope).chain(rights.only.into_iter().map(Right::Only)).collect()
     }
@@ -142,6 +144,7 @@ impl From<Vec<Right>> for Rights {
                 Right::Support => rights.scopes.push(Scope::Support),
                 Right::Admin => rights.scopes.push(Scope::Admin),
                 Right::DataRead => rights.scopes.push(Scope::DataRead),
+                Right::Routes => rights.scopes.push(Scope::Routes),
                 Right::Only(area) => rights.only.push(area),
             }
         }
@@ -198,7 +201,7 @@ mod tests {
         assert_eq!(rights(&Scope::ALL, &[]).check(), Ok(()));
         for scope in Scope::ALL {
             let limited = rights(&[Scope::DeviceRead, scope], &["a"]).check();
-            let data = !matches!(scope, Scope::Operate | Scope::Support | Scope::Admin);
+            let data = !matches!(scope, Scope::Routes | Scope::Operate | Scope::Support | Scope::Admin);
             assert_eq!(limited.is_ok(), data, "{scope:?}");
         }
         assert!(rights(&[Scope::Data], &["a"; TOKEN_AREAS_MAX]).check().is_ok());
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn rights_without_areas_are_stored_as_scopes_were_and_others_in_these_bytes() {
-        let before = Scope::ALL.to_vec();
+        let before: Vec<_> = Scope::ALL.into_iter().filter(|scope| scope.level().0 == 0).collect();
         let bytes = postcard::to_stdvec(&before).unwrap();
         assert_eq!(postcard::from_bytes::<Rights>(&bytes).unwrap(), before.clone().into());
         assert_eq!(postcard::to_stdvec(&Rights::from(before)).unwrap(), bytes);
@@ -220,6 +223,20 @@ mod tests {
         let stored = postcard::to_stdvec(&limited).unwrap();
         assert_eq!(codec::hex(&stored), "0400060701610007016202632f");
         assert_eq!(postcard::from_bytes::<Rights>(&stored).unwrap(), limited);
-        assert!(postcard::from_bytes::<Vec<Scope>>(&stored).is_err(), "who knows no areas does not leave them out");
+        #[derive(serde::Deserialize)]
+        enum ScopeBeforeAreas {
+            DeviceRead,
+            DeviceWrite,
+            Data,
+            Operate,
+            Support,
+            Admin,
+            DataRead,
+        }
+        assert_eq!(codec::hex(&postcard::to_stdvec(&Rights::from(vec![Scope::Routes])).unwrap()), "0108");
+        assert!(
+            postcard::from_bytes::<Vec<ScopeBeforeAreas>>(&stored).is_err(),
+            "who knows no areas does not leave them out"
+        );
     }
 }

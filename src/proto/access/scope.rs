@@ -1,5 +1,6 @@
 //! Scopes define what a token may do. A scope allows only what it names, and everything else is denied.
 
+use crate::control::format::Level;
 use serde::{Deserialize, Serialize};
 
 /// One right of a token or user. Stored by number: variants are appended, never reordered.
@@ -26,12 +27,23 @@ pub enum Scope {
     /// As [`Scope::Data`], without changing anything.
     #[serde(rename = "data:read")]
     DataRead,
+    /// Read and replace the routing table, and nothing else.
+    #[serde(rename = "routes")]
+    Routes,
 }
 
 impl Scope {
     /// All scopes, in the order of the surface.
-    pub const ALL: [Self; 7] =
-        [Self::DeviceRead, Self::DeviceWrite, Self::DataRead, Self::Data, Self::Operate, Self::Support, Self::Admin];
+    pub const ALL: [Self; 8] = [
+        Self::DeviceRead,
+        Self::DeviceWrite,
+        Self::DataRead,
+        Self::Data,
+        Self::Routes,
+        Self::Operate,
+        Self::Support,
+        Self::Admin,
+    ];
 
     /// The name users type.
     #[must_use]
@@ -44,6 +56,7 @@ impl Scope {
             Self::Support => "support",
             Self::Admin => "admin",
             Self::DataRead => "data:read",
+            Self::Routes => "routes",
         }
     }
 
@@ -52,7 +65,22 @@ impl Scope {
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
-            Self::Operate | Self::Support | Self::Admin => false,
+            Self::Routes | Self::Operate | Self::Support | Self::Admin => false,
+        }
+    }
+
+    /// The format level that a cluster needs to store it.
+    #[must_use]
+    pub fn level(self) -> Level {
+        match self {
+            Self::DeviceRead
+            | Self::DeviceWrite
+            | Self::Data
+            | Self::DataRead
+            | Self::Operate
+            | Self::Support
+            | Self::Admin => Level::BASE,
+            Self::Routes => Level::ONE,
         }
     }
 
@@ -75,6 +103,10 @@ pub enum Need {
     /// Seeing buckets and exporting them.
     ReadData,
     Data,
+    /// Seeing the routing table.
+    ReadRoutes,
+    /// Replacing it.
+    Routes,
     /// Seeing how the cluster runs.
     Observe,
     /// As [`Need::Observe`]; on a loopback address nothing at all.
@@ -92,8 +124,10 @@ impl Need {
     /// The scopes that are enough, each by itself; none where no scope is.
     #[must_use]
     pub fn scopes(self) -> &'static [Scope] {
-        use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Support};
+        use Scope::{Admin, Data, DataRead, DeviceRead, DeviceWrite, Operate, Routes, Support};
         match self {
+            Self::ReadRoutes => &[Routes, DataRead, Data, Admin],
+            Self::Routes => &[Routes, Admin],
             Self::ReadValues => &[DeviceRead, DataRead, Data, Admin],
             Self::WriteValues => &[DeviceWrite, Data, Admin],
             Self::AnyValues => &[DeviceRead, DeviceWrite, DataRead, Data, Admin],

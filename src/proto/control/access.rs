@@ -42,6 +42,7 @@ impl State {
             | Command::Recovered { .. }
             | Command::Update(_)
             | Command::Task(_)
+            | Command::Document(_)
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };

@@ -59,6 +59,7 @@ impl Command {
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
+            Self::Document(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
             }
@@ -97,6 +98,7 @@ impl Command {
             | Self::Note
             | Self::Update(_)
             | Self::Task(_)
+            | Self::Document(_)
             | Self::RaiseLevel(_) => false,
         }
     }

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::{Token, User};
+use crate::access::rights::Rights;
 use crate::control::members::MemberState;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Kind;
@@ -59,15 +61,16 @@ impl Command {
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
+            Self::Document(_) => Level::ONE,
+            Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
+            | Self::PutUser { user: User { scopes, .. }, .. }
+            | Self::AddFirstUser { user: User { scopes, .. }, .. }
+            | Self::SetScopes { scopes, .. } => scopes.iter().map(|scope| scope.level()).max().unwrap_or(Level::BASE),
             Self::Begin(_)
             | Self::RemoveBucket { .. }
             | Self::SetColumns { .. }
-            | Self::AddToken(_)
             | Self::RemoveToken { .. }
-            | Self::PutUser { .. }
             | Self::RemoveUser { .. }
-            | Self::AddFirstUser { .. }
-            | Self::SetScopes { .. }
             | Self::AddSession { .. }
             | Self::RemoveSession { .. }
             | Self::Note

@@ -15,23 +15,30 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
+use crate::documents::Documents;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
+use ringfort_base::shared::Shared;
 
 /// Tags are stored: never change or reuse one.
 const FORMAT: u32 = 1;
+const DOCUMENTS: u32 = 2;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
     pub format: Option<Format>,
+    pub documents: Shared<Documents>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format } = self;
-        let all = [format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format)))];
+        let Self { format, documents } = self;
+        let all = [
+            format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
+            documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
+        ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
 
@@ -40,6 +47,7 @@ impl Sections {
         for (tag, Blob(bytes)) in stored {
             match *tag {
                 FORMAT => sections.format = Some(whole(bytes)?),
+                DOCUMENTS => sections.documents = whole(bytes)?,
                 _ => return None,
             }
         }

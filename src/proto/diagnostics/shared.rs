@@ -94,6 +94,7 @@ pub enum Id {
     Invites,
     Audit,
     Tasks,
+    Documents,
     Values,
     Liveness,
     /// What nodes say of themselves.
@@ -169,9 +170,10 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         sections,
     } = state;
     let of_tasks = if tasks.is_used() { bytes(tasks) } else { 0 };
+    let of_documents = if sections.documents.is_used() { bytes(&sections.documents) } else { 0 };
     // Which of these parts are stored depends on the others.
     let end = State { update: update.clone(), tasks: tasks.clone(), sections: sections.clone(), ..State::default() };
-    let of_updates = bytes(&end) - bytes(&State::default()) - of_tasks;
+    let of_updates = bytes(&end) - bytes(&State::default()) - of_tasks - of_documents;
     let held = |entries: usize, bytes: u64| Held { entries: entries as u64, bytes };
     vec![
         (Id::Identity, held(usize::from(birth.is_some()), bytes(&(birth, generation)))),
@@ -186,6 +188,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Invites, held(invites.len(), bytes(&(invites, next_invite)))),
         (Id::Audit, held(audit.entries().count() + access_audit.entries().count(), bytes(&(audit, access_audit)))),
         (Id::Tasks, held(tasks.all.len(), of_tasks)),
+        (Id::Documents, held(sections.documents.all.len(), of_documents)),
     ]
 }
 

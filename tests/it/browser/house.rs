@@ -139,6 +139,15 @@ impl House {
             let answer = call(&client, method, &format!("/v1/tasks/nightly{rest}"), &[], document.to_string()).await;
             assert!(answer.status < 300, "{answer:?}");
         }
+        for (path, document) in [
+            ("documents/tariff", json!({ "cents": 29, "note": "<script>alert(1)</script>" })),
+            ("documents/tariff", json!({ "cents": 31 })),
+            ("documents/tariff?from=2099-01-04T01:00:00Z", json!({ "cents": 34, "night": [22, 6] })),
+            ("routes", json!({ "rules": [{ "path": "/stations/*", "to": "bucket:airports" }] })),
+        ] {
+            let answer = call(&client, "PUT", &format!("/v1/{path}"), &[], document.to_string()).await;
+            assert!(answer.status < 300, "{answer:?}");
+        }
         for writer in ["one", "two"] {
             self.put("shared/argued", "application/json", json!({ "by": writer, "n": [1, 2, 3] }).to_string()).await;
         }

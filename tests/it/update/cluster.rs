@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 
+use crate::support::call;
 use crate::support::eventually;
 use crate::update::site::{Fault, Site};
 use crate::update::{ends, run};
@@ -27,9 +28,22 @@ pub async fn level_waits_for_finish(site: &Site) {
     let refused = site.order("raise").await;
     assert_eq!(refused.problem(), (409, "update_not_finished".to_owned()));
     assert!(refused.text().contains("`ringfort update finish`"), "{refused:?}");
+    let features =
+        [("PUT", "/v1/documents/tariff", "{}"), ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#)];
+    let owner = site.nodes[0].owner();
+    for (method, path, body) in features {
+        assert_eq!(
+            call(&owner, method, path, &[], body).await.problem(),
+            (409, "update_not_finished".to_owned()),
+            "{path}"
+        );
+    }
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;
+    for (method, path, body) in features {
+        assert_eq!(call(&owner, method, path, &[], body).await.status, 201, "{path}");
+    }
 }
 
 /// Breaks the new release on these machines. All go back by themselves, and an alarm names the cause.

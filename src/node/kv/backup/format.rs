@@ -3,6 +3,7 @@
 //! ```text
 //! {"backup":{"format":1,"release":"0.2.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
+//! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values, as an export has them
 //! {"key":"a","value":1}
 //! {"end":{"lines":4,"sha256":"…"}}                                  of all lines before
@@ -17,6 +18,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
+use crate::documents::backup::SavedVersion;
 use ringfort_base::checksum::Running;
 use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
 use ringfort_base::{codec, compressed};
@@ -97,6 +99,8 @@ pub enum Part {
     Backup(Head),
     /// The second one.
     Access(Access),
+    /// One version of a document. These stand before the first bucket.
+    Version(SavedVersion),
     /// Before the values of a bucket.
     Bucket(BucketHead),
     /// The last one.

@@ -46,7 +46,7 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users, tokens and tasks of a name that was taken already; those here stay as they are.
+    /// Users, tokens, tasks and documents of a name that was taken already; those here stay as they are.
     pub kept: Vec<String>,
 }
 
@@ -133,7 +133,7 @@ impl Contents {
                         is_wanted = options.wants(&bucket.name);
                         contents.buckets.push(bucket);
                     }
-                    Part::End(_) => {}
+                    Part::Version(_) | Part::End(_) => {}
                 },
             }
         }
@@ -197,6 +197,7 @@ impl Restore {
         if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
             backups.restore_access(&caller, access, &mut report).await?;
         }
+        let file = if is_whole { backups.restore_documents(&caller, file, &mut report).await? } else { file };
         let buckets = claim.create(heads).await?;
         let (claim, progress) = (Arc::new(claim), Progress::new(to, contents.rows));
         let stored = worker::block("restoring a backup", {
@@ -236,6 +237,33 @@ impl Restore {
 }
 
 impl Backups {
+    /// Reads the versions one by one, because all bodies together may be large.
+    async fn restore_documents(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut file: File,
+        report: &mut RestoreReport,
+    ) -> Result<File, NodeError> {
+        let (backups, caller, runtime) = (Arc::clone(self), caller.clone(), tokio::runtime::Handle::current());
+        let read = worker::block("restoring documents", move || {
+            file.rewind().map_err(refused)?;
+            let (mut reader, mut kept) = (Reader::open(&file).map_err(refused)?, Vec::new());
+            while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
+                let Part::Version(saved) = *part else { continue };
+                let named = format!("document {}", saved.document);
+                backups.control.recheck(&caller)?;
+                if !kept.contains(&named) && !runtime.block_on(Box::pin(backups.documents.restore(&caller, saved)))? {
+                    kept.push(named);
+                }
+            }
+            drop(reader);
+            Ok((file, kept))
+        });
+        let (file, kept) = read.await?;
+        report.kept.extend(kept);
+        Ok(file)
+    }
+
     /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.
     async fn restore_access(
         &self,

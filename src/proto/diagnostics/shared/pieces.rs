@@ -113,6 +113,15 @@ pub const PIECES: &[Piece] = &[
         goes_on: "Tasks that run on each machine.",
     },
     Piece {
+        id: Id::Documents,
+        name: "documents",
+        kind: Kind::Consensus,
+        what: "The versions of each document and of the routing table, with the bodies of current and staged ones.",
+        why: "Every node must give the same answer to what was in force at a moment.",
+        stops: "New versions, and final answers about the latest past.",
+        goes_on: "Reading documents, routing, and changing over to a staged version.",
+    },
+    Piece {
         id: Id::Values,
         name: "values",
         kind: Kind::Quorum,

@@ -1,0 +1,402 @@
+//! `/v1/documents`: configuration whose versions each hold from a given time. [`crate::routing`] reuses the handlers.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use serde_json::{Value, json};
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv::header_value;
+use crate::{describe, kv, schema};
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::route::Route;
+use ringfort_http::{body, etag, long_poll, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::documents::view::VersionsView;
+use ringfort_node::documents::{InForce, Terms, content};
+use ringfort_node::error::NodeError;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::documents::{Version, parse_time, routes};
+use ringfort_proto::tasks::schedule::tick_text;
+
+const FROM: HeaderName = HeaderName::from_static("ringfort-from");
+const NEXT: HeaderName = HeaderName::from_static("ringfort-next");
+const FINAL: HeaderName = HeaderName::from_static("ringfort-final");
+
+const ONE: &str = "/v1/documents/{name}";
+const VERSION: &str = "/v1/documents/{name}/versions/{number}";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/documents",
+                Need::ReadData,
+                "All documents, with their current and staged versions",
+                || routing::get(list),
+            ),
+            || describe::plain(vec![(200, "All documents by name", Content::Json("Documents"))]),
+        ),
+        Endpoint::new(
+            Route::new("GET", ONE, Need::ReadValues, "The version in force now, or at another time", || {
+                routing::get(read)
+            }),
+            describe_read,
+        ),
+        Endpoint::new(
+            Route::new("PUT", ONE, Need::Data, "Add a version that holds at once, or from a later time", || {
+                routing::put(write)
+            }),
+            || describe_write(&[("*/*", json!({}), json!({ "cents_per_kwh": 31 }))]),
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE, Need::Data, "Remove a document; its history stays", || routing::delete(remove)),
+            describe_remove,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/documents/{name}/versions", Need::ReadData, "Its versions, page by page", || {
+                routing::get(versions)
+            }),
+            describe_versions,
+        ),
+        Endpoint::new(
+            Route::new("GET", VERSION, Need::ReadData, "The body of one version", || routing::get(read_version)),
+            describe_version,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", VERSION, Need::Data, "Cancel a staged version", || routing::delete(cancel)),
+            describe_cancel,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/documents/{name}/diff", Need::ReadData, "What differs between two versions", || {
+                routing::get(diff)
+            }),
+            describe_diff,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/seal/reset",
+                Need::Admin,
+                "Take the seal of documents back to the present, after wrong clocks",
+                || routing::post(reset_seal),
+            ),
+            || {
+                describe::plain(vec![
+                    (204, "Done", Content::Nothing),
+                    (409, "An update is not finished", Content::Problem),
+                    (504, "Whether it took effect is unknown", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+    ],
+    schemas: r#"
+Documents = { documents: [TimedDocument] }
+TimedDocument = { name: bucket_name, current: DocumentVersion | null, staged: [DocumentVersion], versions: positive }
+DocumentVersion = { version: positive, state: "past" | "current" | "staged" | "cancelled", from: time, made: time, author: text,
+  removes: flag, content_type: text | null, bytes: count, sha256: text | null }
+DocumentVersions = { versions: [DocumentVersion; ..1000], next: positive | null }
+DocumentReceipt = { name: bucket_name, version: positive, from: time, staged: [DocumentVersion], notes: [text] }
+"#,
+};
+
+fn name(uri: &Uri) -> Result<String, Problem> {
+    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { path::segment(uri.path(), 2) }
+}
+
+fn number(uri: &Uri) -> Result<u64, Problem> {
+    let last = uri.path().rsplit('/').next().unwrap_or_default();
+    last.parse().map_err(|_none| Problem::bad_request("bad_name", "a version is a number"))
+}
+
+pub(crate) fn time_of(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
+    Ok(query.text(name)?.map(|text| parse_time(name, text)).transpose().map_err(NodeError::from)?)
+}
+
+fn etag_of(number: u64) -> String {
+    format!("\"{number}\"")
+}
+
+async fn list(State(node): State<Node>) -> Json<Value> {
+    std::future::ready(Json(json!({ "documents": node.documents().views() }))).await
+}
+
+pub(crate) async fn read(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["at", "wait"])?);
+    let (at_ms, wait) = (time_of(&query, "at")?, long_poll::wanted(&query, &headers)?);
+    if at_ms.is_some() && query.text("wait")?.is_some() {
+        return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
+    }
+    let found = node.documents().in_force(&caller, &name, at_ms).await?;
+    let (seen, is_final) = (found.version.as_ref().map(|version| version.number), found.is_final);
+    let mut response = answer(&node, &name, found, &headers).await?;
+    if at_ms.is_some() {
+        response.headers_mut().insert(FINAL, header_value(&is_final.to_string()));
+        return Ok(response);
+    }
+    // A client that has a version hears of a removal at once. One without waits for the first version.
+    let is_known = response.status() == StatusCode::NOT_MODIFIED
+        || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
+    let Some(wait) = wait.filter(|_| is_known) else { return Ok(response) };
+    Ok(long_poll::answer(&node.clone(), response, async move {
+        node.documents().changed(&caller, &name, seen, wait).await;
+        node.control().recheck(&caller)?;
+        answer(&node, &name, node.documents().in_force(&caller, &name, None).await?, &headers).await
+    }))
+}
+
+async fn answer(node: &Node, name: &str, found: InForce, request: &HeaderMap) -> Result<Response, Problem> {
+    let mut response = match &found.version {
+        Some(version) => body_of(node, version, request).await?,
+        None => Problem::new(
+            StatusCode::NOT_FOUND,
+            "no_version",
+            format!("no version of `{name}` is in force at this time"),
+        )
+        .into_response(),
+    };
+    if let Some((number, from_ms)) = found.next {
+        response.headers_mut().insert(NEXT, header_value(&format!("{number} at {}", tick_text(from_ms))));
+    }
+    Ok(response)
+}
+
+async fn body_of(node: &Node, version: &Version, request: &HeaderMap) -> Result<Response, Problem> {
+    let etag = etag_of(version.number);
+    let mut response = match &version.content {
+        None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
+        Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
+        Some(content) => kv::harmless(&content.content_type, "", &node.documents().body(content).await?),
+    };
+    response.headers_mut().insert(header::ETAG, header_value(&etag));
+    response.headers_mut().insert(FROM, header_value(&tick_text(version.from_ms)));
+    Ok(response)
+}
+
+pub(crate) async fn read_version(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    body_of(&node, &node.documents().version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
+}
+
+fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
+    let bad = || {
+        Problem::bad_request(
+            "bad_condition",
+            "a change takes `If-Match` with one version, such as \"42\", or `If-None-Match: *`",
+        )
+    };
+    let based_on = match (kv::text(headers, &header::IF_MATCH)?, kv::text(headers, &header::IF_NONE_MATCH)?) {
+        (None, None) => None,
+        // A proxy that compresses marks the ETag as weak.
+        (Some(etag), None) => {
+            Some(etag.trim().trim_start_matches("W/").trim_matches('"').parse().map_err(|_none| bad())?)
+        }
+        (None, Some("*")) => Some(0),
+        (_, Some(_)) => return Err(bad()),
+    };
+    Ok(Terms { from_ms: time_of(query, "from")?, based_on })
+}
+
+pub(crate) async fn write(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "empty"])?);
+    caller.check(ringfort_node::documents::need_to_change(&name))?;
+    if kv::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
+        return Err(Problem::bad_request(
+            "bad_header",
+            "send a document without Content-Encoding; nothing was changed",
+        ));
+    }
+    let (terms, sent_type) = (terms(&query, &headers)?, kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default());
+    let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
+    let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
+    let mut notes = Vec::new();
+    if name == routes::NAME {
+        let missing = node.documents().missing_buckets(&node.documents().table_of(&content).await?);
+        notes.extend(
+            missing.iter().take(10).map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
+        );
+    }
+    let (number, is_new) = node.documents().put(&caller, &name, Some(content), terms).await?;
+    let from_ms = node.documents().version(&caller, &name, number).await?.from_ms;
+    let staged = node.documents().view(&caller, &name).await?.staged;
+    let later = staged.iter().filter(|other| parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms));
+    notes.extend(
+        later.map(|other| format!("version {} is staged, and replaces this one at {}", other.version, other.from)),
+    );
+    let receipt =
+        json!({ "name": name, "version": number, "from": tick_text(from_ms), "staged": staged, "notes": notes });
+    let status = if is_new && number == 1 { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
+}
+
+pub(crate) async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, Problem> {
+    node.documents().put(&caller, &name(&uri)?, None, terms(&Query::parse(&uri, &["from"])?, &headers)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn versions(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<VersionsView>, Problem> {
+    let query = Query::parse(&uri, &["before", "limit"])?;
+    let limit = query.number("limit")?.unwrap_or(100);
+    if !(1..=LIST_PAGE_MAX).contains(&limit) {
+        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
+    }
+    Ok(Json(node.documents().versions(&caller, &name(&uri)?, query.number("before")?, limit).await?))
+}
+
+pub(crate) async fn cancel(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.documents().cancel(&caller, &name(&uri)?, number(&uri)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) async fn diff(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<String, Problem> {
+    let query = Query::parse(&uri, &["old", "new"])?;
+    Ok(node.documents().diff(&caller, &name(&uri)?, query.number("old")?, query.number("new")?).await?)
+}
+
+async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+    node.documents().reset_seal(&caller).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn reading(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+    let refusals = [
+        (400, "A parameter is not one", Content::Problem),
+        (404, "There is no such document or version", Content::Problem),
+        (422, "A time has no zone, or a parameter is out of range", Content::Problem),
+    ];
+    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+}
+
+pub(crate) fn describe_read() -> Described {
+    let parameters = vec![
+        describe::query(
+            "at",
+            "What held then. `Ringfort-Final` says whether that answer can still change",
+            schema::of("time"),
+            "2026-12-18T14:05:00Z",
+        ),
+        describe::query(
+            "wait",
+            "Wait up to 5m for another version than that of `If-None-Match`",
+            schema::of("duration"),
+            "1s",
+        ),
+        describe::header("If-None-Match", "The ETag that the client has", describe::text(64), "\"42\""),
+    ];
+    let found = (
+        200,
+        "The body. `ETag` is its version, `Ringfort-From` its time, `Ringfort-Next` what is staged",
+        Content::Stored,
+    );
+    reading(parameters, &[found, (304, "That version is still in force", Content::Nothing)])
+}
+
+pub(crate) fn describe_version() -> Described {
+    reading(Vec::new(), &[(200, "The body", Content::Stored)])
+}
+
+pub(crate) fn describe_versions() -> Described {
+    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX });
+    let parameters = vec![
+        describe::query("before", "`next` of the page before", schema::of("positive"), 42),
+        describe::query("limit", "Versions of a page", limit, 100),
+    ];
+    reading(parameters, &[(200, "The highest number first", Content::Json("DocumentVersions"))])
+}
+
+pub(crate) fn describe_diff() -> Described {
+    let parameters = vec![
+        describe::query("old", "A version [default: the one that `new` replaces]", schema::of("positive"), 42),
+        describe::query("new", "A version [default: the highest that is not cancelled]", schema::of("positive"), 43),
+    ];
+    reading(parameters, &[(200, "A unified diff; empty where both are equal", Content::Text)])
+}
+
+pub(crate) fn describe_cancel() -> Described {
+    let mut described = describe::removed();
+    described.responses.push((409, "Its time has come", Content::Problem));
+    described
+}
+
+pub(crate) fn describe_remove() -> Described {
+    let mut described = describe::removed();
+    described.parameters = vec![
+        describe::query(
+            "from",
+            "When the change takes effect [default: at once]",
+            schema::of("time"),
+            "2036-12-20T01:00:00Z",
+        ),
+        describe::header(
+            "If-Match",
+            "The version in force, or the latest staged one. Needed while one is staged",
+            describe::text(64),
+            "\"42\"",
+        ),
+    ];
+    described.responses.extend([
+        (409, "A limit is reached, an update is not finished, or the seal lies in the future", Content::Problem),
+        (412, "`If-Match` names another version", Content::Problem),
+        (422, "The name, the time or the body is not valid", Content::Problem),
+        (428, "A version is staged, so `If-Match` is needed", Content::Problem),
+    ]);
+    described
+}
+
+pub(crate) fn describe_write(contents: &[(&str, Value, Value)]) -> Described {
+    let mut described = Described { body: describe::body(true, contents), ..describe_remove() };
+    described.parameters.push(describe::query(
+        "empty",
+        "Confirms an empty body, or a table without rules",
+        schema::of("\"yes\""),
+        "yes",
+    ));
+    described.responses.retain(|(status, ..)| *status != 204);
+    described.responses.extend([
+        (200, "The new version, or the one that has this body already", Content::Json("DocumentReceipt")),
+        (201, "The first version", Content::Json("DocumentReceipt")),
+        (408, "The body came too slowly", Content::Problem),
+        (413, "The body is too large", Content::Problem),
+    ]);
+    described
+}

@@ -1,0 +1,216 @@
+//! `/v1/routes`, the routing table, and `/d/`, where devices use it.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use serde_json::{Value, json};
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::{describe, documents, kv, schema};
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::ReadOptions;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::documents::routes;
+use ringfort_proto::documents::routes::{Table, Target};
+use ringfort_proto::kv::key::Key;
+
+/// The version of the table that answered.
+const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
+/// The table is also the document `routes`, with the same scopes.
+const AS_DOCUMENT: &str = "/v1/documents/routes";
+const ONE_VERSION: &str = "/v1/routes/versions/{number}";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/d/{*path}",
+                Need::ReadValues,
+                "Follow the routing table: a redirect, or a value",
+                || routing::get(follow),
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Each),
+            describe_follow,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/routes", Need::ReadRoutes, "The routing table", || routing::get(documents::read)),
+            documents::describe_read,
+        ),
+        Endpoint::new(
+            Route::new(
+                "PUT",
+                "/v1/routes",
+                Need::Routes,
+                "Replace the whole table, at once or from a later time",
+                || routing::put(documents::write),
+            ),
+            describe_write,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/routes/try", Need::ReadRoutes, "Where a path leads, and by which rule", || {
+                routing::get(try_path)
+            }),
+            describe_try,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/routes/versions", Need::ReadRoutes, "The versions of the table", || {
+                routing::get(documents::versions)
+            }),
+            documents::describe_versions,
+        ),
+        Endpoint::new(
+            Route::new("GET", ONE_VERSION, Need::ReadRoutes, "One version of the table", || {
+                routing::get(documents::read_version)
+            }),
+            documents::describe_version,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE_VERSION, Need::Routes, "Cancel a staged table", || {
+                routing::delete(documents::cancel)
+            }),
+            documents::describe_cancel,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/routes/diff", Need::ReadRoutes, "What differs between two tables", || {
+                routing::get(documents::diff)
+            }),
+            documents::describe_diff,
+        ),
+        Endpoint::new(
+            Route::new("GET", AS_DOCUMENT, Need::ReadRoutes, "The same as GET /v1/routes", || {
+                routing::get(documents::read)
+            }),
+            documents::describe_read,
+        ),
+        Endpoint::new(
+            Route::new("PUT", AS_DOCUMENT, Need::Routes, "The same as PUT /v1/routes", || {
+                routing::put(documents::write)
+            }),
+            describe_write,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", AS_DOCUMENT, Need::Routes, "Remove the table; its history stays", || {
+                routing::delete(documents::remove)
+            }),
+            documents::describe_remove,
+        ),
+    ],
+    schemas: r"
+RoutingTable = { rules: [{ path: text, to: text }] }
+RouteTrial = { path: text, version: positive | null, rule: { number: positive, path: text, to: text } | null,
+  location: text | null, bucket: text | null, key: text | null }
+",
+};
+
+async fn follow(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let path = path::decode(uri.path().strip_prefix("/d").unwrap_or_default())?;
+    let no_table = || Problem::new(StatusCode::NOT_FOUND, "no_route", "this cluster has no routing table in force");
+    let (version, table) = node.documents().current_table().await?.ok_or_else(no_table)?;
+    let answer = async {
+        match target(&table, &path)? {
+            Target::Redirect(url) => {
+                let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
+                let location = header::HeaderValue::try_from(url)
+                    .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
+                Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response())
+            }
+            Target::Value { bucket, key } if !caller.reaches(&bucket, &key) => {
+                Err(caller.out_of_reach("this path leads outside").into())
+            }
+            Target::Value { bucket, key } => {
+                let key = Key::new(key).map_err(NodeError::from)?;
+                kv::all(
+                    &node.keys().get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(kv::absent)?,
+                    &headers,
+                )
+            }
+        }
+    };
+    let mut response = answer.await.into_response();
+    response.headers_mut().insert(VERSION, version.into());
+    Ok(response)
+}
+
+fn target(table: &Table, path: &[u8]) -> Result<Target, Problem> {
+    let (_, rule) = table.find(path).ok_or_else(|| {
+        Problem::new(StatusCode::NOT_FOUND, "no_route", "no rule of the routing table fits this path")
+    })?;
+    rule.target(path).ok_or_else(|| {
+        Problem::bad_request("bad_path", "a path that is redirected may not have `.` or `..` as a segment")
+    })
+}
+
+async fn try_path(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<Value>, Problem> {
+    let query = Query::parse(&uri, &["path", "at"])?;
+    let path = query.text("path")?.unwrap_or("/");
+    if !path.starts_with('/') {
+        return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
+    }
+    let version = node.documents().in_force(&caller, routes::NAME, documents::time_of(&query, "at")?).await?.version;
+    let table = match version.as_ref().and_then(|version| version.content.as_ref()) {
+        Some(content) => node.documents().table_of(content).await?,
+        None => Table::default(),
+    };
+    let rule = table.find(path.as_bytes());
+    let (location, bucket, key) = match rule.map(|_| target(&table, path.as_bytes())).transpose()? {
+        Some(Target::Redirect(url)) => (Some(url), None, None),
+        Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
+        None => (None, None, None),
+    };
+    let rule = rule.map(|(number, rule)| json!({ "number": number, "path": rule.path, "to": rule.to }));
+    let version = version.map(|version| version.number);
+    Ok(Json(
+        json!({ "path": path, "version": version, "rule": rule, "location": location, "bucket": bucket, "key": key }),
+    ))
+}
+
+fn describe_write() -> Described {
+    let example = json!({ "rules": [{ "path": "/stations/*", "to": "bucket:stations" }] });
+    documents::describe_write(&[("application/json", schema::reference("RoutingTable"), example)])
+}
+
+fn describe_follow() -> Described {
+    describe::plain(vec![
+        (200, "The value from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
+        (300, "Several concurrent values", Content::Json("Siblings")),
+        (304, "The value is still the one of `If-None-Match`", Content::Nothing),
+        (307, "`Location` is the rule's URL with the request's path and query", Content::Nothing),
+        (400, "The path is not one", Content::Problem),
+        (404, "No rule fits, or there is no such bucket or value", Content::Problem),
+        (414, "The key is longer than 1 KiB", Content::Problem),
+    ])
+}
+
+fn describe_try() -> Described {
+    let parameters = vec![
+        describe::query("path", "What follows /d, decoded", schema::of("text"), "/stations/EDDF"),
+        describe::query("at", "By the table of this time [default: now]", schema::of("time"), "2026-12-18T14:05:00Z"),
+    ];
+    let responses = vec![
+        (200, "The rule and its target; null where no rule fits", Content::Json("RouteTrial")),
+        (400, "A parameter is not one", Content::Problem),
+        (422, "The time has no zone", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}

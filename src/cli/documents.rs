@@ -1,0 +1,330 @@
+//! `ringfort document` and `ringfort route`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::Value;
+
+use crate::client::{Client, escape, full};
+use crate::output::{Done, Failure};
+use crate::tasks::{print_table, text};
+use crate::transfer::with_query;
+use crate::{output, secret};
+use ringfort_base::compressed;
+use ringfort_node::documents::view::{DocumentView, VersionView};
+use ringfort_proto::documents::routes;
+
+const ROUTES: &str = "/v1/routes";
+
+#[derive(Subcommand, Debug)]
+pub enum DocumentCommand {
+    /// List all documents
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Add a version, at once or from a later time
+    Put {
+        /// The name of the document
+        name: String,
+        #[command(flatten)]
+        upload: Upload,
+    },
+    /// Print the version in force
+    Get {
+        /// The name of the document
+        name: String,
+        #[command(flatten)]
+        which: Which,
+    },
+    /// List the versions, the latest first
+    Versions {
+        /// The name of the document
+        name: String,
+        #[command(flatten)]
+        page: Page,
+    },
+    /// Show what differs between two versions
+    Diff {
+        /// The name of the document
+        name: String,
+        #[command(flatten)]
+        pair: Pair,
+    },
+    /// Cancel a staged version
+    Cancel {
+        /// The name of the document
+        name: String,
+        /// The version
+        number: u64,
+    },
+    /// Remove a document; its history stays
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The name of the document
+        name: String,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// Take the seal of history back to the present, after the clocks were wrong
+    ResetSeal,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum RouteCommand {
+    /// Print the table
+    Show(Which),
+    /// Replace the whole table, at once or from a later time
+    Put(Upload),
+    /// Show where a path leads, and by which rule
+    Try {
+        /// What follows /d, such as /stations/EDDF
+        path: String,
+        /// By the table of this time
+        #[arg(long, value_name = "TIME")]
+        at: Option<String>,
+    },
+    /// List the versions, the latest first
+    Versions(Page),
+    /// Show what differs between two versions
+    Diff(Pair),
+    /// Cancel a staged table
+    Cancel {
+        /// The version
+        number: u64,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Terms {
+    /// When the change takes effect, such as 2026-12-20T02:00:00+01:00 [default: at once]
+    #[arg(long, value_name = "TIME")]
+    from: Option<String>,
+    /// Only if this version is in force, or is the latest staged one
+    #[arg(long, value_name = "VERSION")]
+    if_match: Option<u64>,
+}
+
+#[derive(Args, Debug)]
+pub struct Upload {
+    /// The file; `-` reads standard input
+    file: PathBuf,
+    #[command(flatten)]
+    terms: Terms,
+    /// Its content type [default: JSON for a .json file, else by its content]
+    #[arg(long = "type", value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Confirm that it is empty
+    #[arg(long)]
+    empty: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct Which {
+    /// What is in force at this time, such as 2026-12-18T14:05:00Z
+    #[arg(long, value_name = "TIME")]
+    at: Option<String>,
+    /// The version with this number
+    #[arg(long, value_name = "VERSION", conflicts_with = "at")]
+    number: Option<u64>,
+}
+
+#[derive(Args, Debug)]
+pub struct Page {
+    /// Only versions below this number
+    #[arg(long, value_name = "VERSION")]
+    before: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct Pair {
+    /// The older version [default: the one that the newer replaces]
+    old: Option<String>,
+    /// The newer version [default: the latest]
+    new: Option<String>,
+}
+
+fn path_of(name: &str) -> String {
+    format!("/v1/documents/{}", escape(name.as_bytes()))
+}
+
+/// Runs `ringfort document`.
+///
+/// # Errors
+/// Of the file, the node or the way to it.
+pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
+    match command {
+        DocumentCommand::Ls => show(&client.ask(Method::GET, "/v1/documents").await?, as_json, print_documents),
+        DocumentCommand::Put { name, upload } => put(client, &path_of(name), upload, as_json).await,
+        DocumentCommand::Get { name, which } => get(client, &path_of(name), which).await,
+        DocumentCommand::Versions { name, page } => versions(client, &path_of(name), page, as_json).await,
+        DocumentCommand::Diff { name, pair } => diff(client, &path_of(name), pair).await,
+        DocumentCommand::Cancel { name, number } => cancel(client, &path_of(name), *number).await,
+        DocumentCommand::Rm { name, terms } => {
+            change(
+                client,
+                Method::DELETE,
+                &with_query(&path_of(name), &[("from", terms.from.as_deref())]),
+                terms,
+                ("", Vec::new()),
+            )
+            .await?;
+            output::note(format_args!(
+                "document {name} is removed{}",
+                text(terms.from.as_ref().map(|from| format!(" from {from}")))
+            ));
+            Ok(())
+        }
+        DocumentCommand::ResetSeal => {
+            client.ask(Method::POST, "/v1/seal/reset").await?;
+            output::note("history is sealed up to the present at most");
+            Ok(())
+        }
+    }
+}
+
+/// Runs `ringfort route`.
+///
+/// # Errors
+/// Of the file, the node or the way to it.
+pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Done {
+    match command {
+        RouteCommand::Show(which) => get(client, ROUTES, which).await,
+        RouteCommand::Put(upload) => put(client, ROUTES, upload, as_json).await,
+        RouteCommand::Versions(page) => versions(client, ROUTES, page, as_json).await,
+        RouteCommand::Diff(pair) => diff(client, ROUTES, pair).await,
+        RouteCommand::Cancel { number } => cancel(client, ROUTES, *number).await,
+        RouteCommand::Try { path, at } => {
+            let path = with_query("/v1/routes/try", &[("path", Some(path)), ("at", at.as_deref())]);
+            show(&client.ask(Method::GET, &path).await?, as_json, print_trial)
+        }
+    }
+}
+
+fn show(answer: &Value, as_json: bool, print: fn(&Value) -> Done) -> Done {
+    if as_json {
+        output::json(answer);
+        return Ok(());
+    }
+    print(answer)
+}
+
+fn field(answer: &Value, at: &str) -> Option<String> {
+    let value = answer.pointer(at).filter(|value| !value.is_null())?;
+    Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
+}
+
+fn print_raw(bytes: &[u8]) -> Done {
+    output::raw(bytes).map_err(|error| Failure::io("standard output", &error))
+}
+
+async fn change(
+    client: &Client,
+    method: Method,
+    path: &str,
+    terms: &Terms,
+    (content_type, body): (&str, Vec<u8>),
+) -> Result<Value, Failure> {
+    let etag = terms.if_match.map(|number| format!("\"{number}\""));
+    let mut headers = vec![("content-type", content_type)];
+    headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
+    client.send(method, path, &headers, full(body)).await?.json().await
+}
+
+async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Done {
+    let body = secret::read_whole(&upload.file, routes::SENT_BYTES_MAX)?;
+    let by_name =
+        if compressed::inner_extension(&upload.file).is_some_and(|it| it == "json") { "application/json" } else { "" };
+    let path = with_query(path, &[("from", upload.terms.from.as_deref()), ("empty", upload.empty.then_some("yes"))]);
+    let receipt =
+        change(client, Method::PUT, &path, &upload.terms, (upload.content_type.as_deref().unwrap_or(by_name), body))
+            .await?;
+    show(&receipt, as_json, |receipt| {
+        output::line(format_args!(
+            "version {} holds from {}",
+            text(field(receipt, "/version")),
+            text(field(receipt, "/from"))
+        ));
+        receipt
+            .get("notes")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .for_each(output::note);
+        Ok(())
+    })
+}
+
+async fn get(client: &Client, path: &str, which: &Which) -> Done {
+    let path = which
+        .number
+        .map_or_else(|| with_query(path, &[("at", which.at.as_deref())]), |number| format!("{path}/versions/{number}"));
+    let answer = client.send(Method::GET, &path, &[], full("")).await?;
+    let version = answer.header("etag").zip(answer.header("ringfort-from"));
+    let about = [
+        version.map(|(etag, from)| format!("version {} from {from}", etag.trim_matches('"'))),
+        answer.header("ringfort-next").map(|next| format!("next: version {next}")),
+        answer.header("ringfort-final").filter(|it| *it == "false").map(|_| "this answer may still change".to_owned()),
+    ];
+    about.into_iter().flatten().for_each(output::note);
+    print_raw(&answer.bytes().await?)
+}
+
+async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Done {
+    let path = with_query(&format!("{path}/versions"), &[("before", page.before.as_deref())]);
+    show(&client.ask(Method::GET, &path).await?, as_json, |answer| {
+        let row = |it: VersionView| {
+            let size = if it.removes { "removes it".to_owned() } else { output::size(it.bytes) };
+            [it.version.to_string(), it.state, it.from, it.made, it.author, size]
+        };
+        print_table(
+            answer.get("versions"),
+            ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
+            row,
+            "there are no such versions",
+        )?;
+        field(answer, "/next")
+            .into_iter()
+            .for_each(|next| output::note(format_args!("older versions: add --before {next}")));
+        Ok(())
+    })
+}
+
+async fn diff(client: &Client, path: &str, pair: &Pair) -> Done {
+    let path = with_query(&format!("{path}/diff"), &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())]);
+    print_raw(&client.send(Method::GET, &path, &[], full("")).await?.bytes().await?)
+}
+
+async fn cancel(client: &Client, path: &str, number: u64) -> Done {
+    client.ask(Method::DELETE, &format!("{path}/versions/{number}")).await?;
+    output::note(format_args!("version {number} is cancelled"));
+    Ok(())
+}
+
+fn print_documents(answer: &Value) -> Done {
+    let row = |it: DocumentView| {
+        let current =
+            it.current.as_ref().map(|it| if it.removes { "removed".to_owned() } else { it.version.to_string() });
+        let staged: Vec<String> =
+            it.staged.iter().map(|staged| format!("{} at {}", staged.version, staged.from)).collect();
+        [it.name, text(current), text(it.current.map(|current| current.from)), staged.join(", ")]
+    };
+    print_table(
+        answer.get("documents"),
+        ["NAME", "VERSION", "SINCE", "STAGED"],
+        row,
+        "there are no documents; `ringfort document put` makes one",
+    )
+}
+
+fn print_trial(answer: &Value) -> Done {
+    let at = |pointer| text(field(answer, pointer));
+    let by = format!("by rule {} (`{}`) of version {}", at("/rule/number"), at("/rule/path"), at("/version"));
+    output::line(match (field(answer, "/location"), field(answer, "/bucket"), field(answer, "/version")) {
+        (Some(location), ..) => format!("307 to {location}, {by}"),
+        (_, Some(bucket), _) => format!("key `{}` of bucket {bucket}, {by}", at("/key")),
+        (.., Some(version)) => format!("404: no rule of version {version} fits"),
+        (.., None) => "404: no table is in force".to_owned(),
+    });
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! `/documents` and `/routes`: past, present and staged versions on one line, with a diff and an editor.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+
+use crate::data::upload::without_flags;
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::documents::view::{DocumentView, VersionView};
+use ringfort_node::documents::{Terms, content, need_to_change};
+use ringfort_node::error::NodeError;
+use ringfort_proto::documents::routes::Target;
+use ringfort_proto::documents::{parse_time, routes};
+
+pub const LIST: &str = "/documents";
+pub const ONE: &str = "/documents/{name}";
+pub const ROUTES: &str = "/routes";
+
+/// A browser sends a byte as up to three.
+const FORM_BYTES_MAX: usize = 3 * routes::SENT_BYTES_MAX;
+const VERSIONS_SHOWN: usize = 12;
+const DIFF_LINES_SHOWN: usize = 400;
+const FIRST_TABLE: &str = "{\"rules\":[\n{\"path\":\"/stations/*\",\"to\":\"bucket:stations\"}\n]}\n";
+
+const DONE: &[(&str, &str)] = &[
+    ("saved", "The version is saved."),
+    ("same", "This version has that text already. Nothing was changed."),
+    ("cancelled", "The version is cancelled."),
+    ("removed", "The document is removed. Its history stays."),
+];
+
+#[derive(Default)]
+struct Editor {
+    name: String,
+    text: String,
+    content_type: String,
+    from: String,
+    /// Browsers send every line end as CR LF, so the form remembers which kind the text had.
+    has_crlf: bool,
+    wrong: String,
+}
+
+#[derive(Template)]
+#[template(path = "documents/list.html")]
+struct List {
+    page: Page,
+    documents: Vec<DocumentView>,
+    editor: Editor,
+}
+
+#[derive(Template)]
+#[template(path = "documents/one.html")]
+struct One {
+    page: Page,
+    url: String,
+    done: &'static str,
+    is_routes: bool,
+    may_change: bool,
+    /// In the order of their times.
+    line: Vec<VersionView>,
+    /// The highest version that the line leaves out.
+    older: Option<u64>,
+    chosen: Option<VersionView>,
+    staged: Vec<VersionView>,
+    based_on: u64,
+    /// Each line with its class.
+    diff: Vec<(&'static str, String)>,
+    is_diff_cut: bool,
+    is_text: bool,
+    editor: Editor,
+    /// A path that the visitor tried, and where it leads.
+    trial: (String, String),
+}
+
+fn url_of(name: &str) -> String {
+    if name == routes::NAME { ROUTES.to_owned() } else { format!("{LIST}/{}", show::escaped(name)) }
+}
+
+fn name_of(uri: &Uri) -> Result<String, Problem> {
+    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { path::segment(uri.path(), 1) }
+}
+
+impl Editor {
+    fn of(form: &Form, name: &str) -> Self {
+        let (has_crlf, text) = (form.text("lines") == "crlf", form.text("text"));
+        let text = if has_crlf { text.to_owned() } else { text.replace("\r\n", "\n") };
+        let [content_type, from] = ["content_type", "from"].map(|field| form.text(field).trim().to_owned());
+        Self { name: name.to_owned(), text, content_type, from, has_crlf, wrong: String::new() }
+    }
+
+    /// Returns the address of the saved version.
+    async fn save(&self, node: &Node, visit: &Visit, based_on: Option<u64>) -> Result<String, NodeError> {
+        let from_ms = (!self.from.is_empty()).then(|| parse_time("from", &self.from)).transpose()?;
+        let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false)?;
+        let (number, is_new) =
+            node.documents().put(&visit.caller, &self.name, Some(content), Terms { from_ms, based_on }).await?;
+        Ok(format!("{}?v={number}&done={}", url_of(&self.name), if is_new { "saved" } else { "same" }))
+    }
+
+    fn refused(self, problem: &Problem) -> Self {
+        Self { wrong: show::sentence(&without_flags(&problem.detail)), ..self }
+    }
+}
+
+fn draw_list(node: &Node, visit: &Visit, status: StatusCode, editor: Editor) -> Answer {
+    let mut documents = node.documents().views();
+    documents.retain(|document| document.name != routes::NAME);
+    page::render_as(status, &List { page: Page::new(node, visit, Section::Data, "Documents"), documents, editor })
+}
+
+/// `GET /documents`.
+pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
+    std::future::ready(draw_list(&node, &visit, StatusCode::OK, Editor::default())).await
+}
+
+/// `POST /documents`.
+pub async fn make(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    let editor = Editor::of(&form, form.text("name").trim());
+    match editor.save(&node, &visit, Some(0)).await.map_err(Problem::from) {
+        Ok(url) => Ok(page::see_other(&url)),
+        Err(problem) if problem.status == StatusCode::PRECONDITION_FAILED => {
+            let wrong = "There is a document of this name already. Open it to add a version.".to_owned();
+            draw_list(&node, &visit, problem.status, Editor { wrong, ..editor })
+        }
+        Err(problem) => draw_list(&node, &visit, problem.status, editor.refused(&problem)),
+    }
+}
+
+impl One {
+    async fn of(node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<Self, NodeError> {
+        let is_routes = name == routes::NAME;
+        let mut one = Self {
+            page: Page::new(
+                node,
+                visit,
+                Section::Data,
+                if is_routes { "Routes".to_owned() } else { format!("Document {name}") },
+            ),
+            url: url_of(name),
+            done: "",
+            is_routes,
+            may_change: visit.caller.may(need_to_change(name)),
+            line: Vec::new(),
+            older: None,
+            chosen: None,
+            staged: Vec::new(),
+            based_on: 0,
+            diff: Vec::new(),
+            is_diff_cut: false,
+            is_text: true,
+            editor: Editor::default(),
+            trial: Default::default(),
+        };
+        if is_routes && !node.state().sections.documents.all.contains_key(name) {
+            FIRST_TABLE.clone_into(&mut one.editor.text);
+        } else {
+            one.read(node, visit, name, chosen).await?;
+        }
+        Ok(one)
+    }
+
+    async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
+        let (documents, caller) = (node.documents(), &visit.caller);
+        let DocumentView { current, staged, versions, .. } = documents.view(caller, name).await?;
+        let number = chosen.or(current.as_ref().or(staged.first()).map(|it| it.version)).unwrap_or(versions);
+        let page = documents
+            .versions(caller, name, Some(number.saturating_add(VERSIONS_SHOWN as u64 / 2)), VERSIONS_SHOWN)
+            .await?;
+        (self.line, self.older) = (page.versions, page.next.map(|lowest| lowest - 1));
+        self.line.extend(current.iter().chain(staged.iter().take(VERSIONS_SHOWN)).cloned());
+        self.line.sort_by_key(|it| (parse_time("from", &it.from).unwrap_or(0), it.version));
+        self.line.dedup();
+        self.chosen = self.line.iter().find(|it| it.version == number).cloned();
+        let latest_staged = staged.iter().map(|it| it.version).max();
+        // The higher one changes with each new version, so two editors do not overwrite each other.
+        self.based_on = latest_staged.max(current.filter(|it| !it.removes).map(|it| it.version)).unwrap_or(0);
+        self.staged = staged;
+        if let Some(content) = documents.version(caller, name, number).await?.content {
+            let text =
+                String::from_utf8(documents.body(&content).await?.0.to_vec()).ok().filter(|text| !text.contains('\0'));
+            self.is_text = text.is_some();
+            let text = text.unwrap_or_default();
+            self.editor = Editor {
+                has_crlf: text.contains("\r\n"),
+                text,
+                content_type: content.content_type,
+                ..Editor::default()
+            };
+        }
+        let diff = if number > 1 { documents.diff(caller, name, None, Some(number)).await? } else { String::new() };
+        let class = |line: &str| {
+            [('+', "added"), ('-', "removed"), ('@', "muted")].into_iter().find(|(sign, _)| line.starts_with(*sign))
+        };
+        let mut lines = diff
+            .lines()
+            .skip(2)
+            .filter(|line| !line.starts_with('\\'))
+            .map(|line| (class(line).map_or("", |(_, class)| class), line.to_owned()));
+        self.diff = lines.by_ref().take(DIFF_LINES_SHOWN).collect();
+        self.is_diff_cut = lines.next().is_some();
+        Ok(())
+    }
+}
+
+/// `GET /documents/{name}` and `GET /routes`.
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let query = Query::parse(&uri, &["v", "done", "path"])?;
+    let mut one = One::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
+    one.done = page::done_of(&query, DONE)?;
+    if let Some(path) = query.text("path")?.filter(|_| one.is_routes) {
+        one.trial = (path.to_owned(), leads_to(&node, path.as_bytes()).await?);
+    }
+    page::render(&one)
+}
+
+async fn leads_to(node: &Node, path: &[u8]) -> Result<String, NodeError> {
+    let Some((version, table)) = node.documents().current_table().await? else {
+        return Ok("No table is in force.".to_owned());
+    };
+    let Some((number, rule)) = table.find(path) else {
+        return Ok(format!("No rule of version {version} fits. The device gets 404."));
+    };
+    let target = match rule.target(path) {
+        Some(Target::Redirect(url)) => format!("redirects to {url}"),
+        Some(Target::Value { bucket, key }) => {
+            format!("answers with the key {} of the bucket {bucket}", String::from_utf8_lossy(&key))
+        }
+        None => "refuses it, because a segment is . or ..".to_owned(),
+    };
+    Ok(format!("Rule {number} ({}) of version {version} {target}", rule.path))
+}
+
+/// `POST /documents/{name}` and `POST /routes`.
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (name_of(&uri)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let based_on = form.text("based_on").parse().ok();
+    if let Ok(number) = form.text("cancel").parse() {
+        node.documents().cancel(&visit.caller, &name, number).await?;
+        return Ok(page::see_other(&format!("{}?done=cancelled", url_of(&name))));
+    }
+    if form.text("remove") == "yes" {
+        node.documents().put(&visit.caller, &name, None, Terms { from_ms: None, based_on }).await?;
+        return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
+    }
+    let editor = Editor::of(&form, &name);
+    match editor.save(&node, &visit, based_on).await.map_err(Problem::from) {
+        Ok(url) => Ok(page::see_other(&url)),
+        // The text stays, beside the version that is in force now.
+        Err(problem) => {
+            let one = One::of(&node, &visit, &name, None).await?;
+            page::render_refused(&problem, &One { editor: editor.refused(&problem), is_text: true, ..one })
+        }
+    }
+}

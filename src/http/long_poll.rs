@@ -1,0 +1,71 @@
+//! A request that waits for a change holds no request slot, or a thousand devices would block the node. Its handler returns
+//! a placeholder. The gate then releases the slot, and waits for the real response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+
+use crate::problem::Problem;
+use crate::query::Query;
+use ringfort_base::{rng, time};
+use ringfort_node::Node;
+
+/// Proxies and NAT gateways forget connections that are quiet for longer.
+const WAIT_MS_MAX: u64 = 5 * 60_000;
+/// Marks the placeholder. No client ever gets it.
+const PLACEHOLDER: StatusCode = StatusCode::PROCESSING;
+
+#[derive(Clone)]
+struct Later(Arc<Mutex<Option<BoxFuture<'static, Response>>>>);
+
+/// How long the client wants to wait, by `?wait=60s` or `Prefer: wait=60` (RFC 7240). Up to a twentieth is taken off, so that
+/// devices that came together do not return together.
+///
+/// # Errors
+/// A 422 for a `wait` that is no duration, or too long.
+pub fn wanted(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
+    let out_of_range = |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
+    let wait_ms = match query.text("wait")? {
+        Some(text) => time::parse_duration_ms(text).map_err(|reason| out_of_range(&reason))?,
+        None => preferred_s(headers).unwrap_or(0).saturating_mul(1000).min(WAIT_MS_MAX),
+    };
+    if wait_ms > WAIT_MS_MAX {
+        return Err(out_of_range("5m is the longest"));
+    }
+    let jitter_ms = || rng::nonzero_u64().unwrap_or(0) % (wait_ms / 20 + 1);
+    Ok((wait_ms > 0).then(|| Duration::from_millis(wait_ms - jitter_ms())))
+}
+
+fn preferred_s(headers: &HeaderMap) -> Option<u64> {
+    let lists = headers.get_all("prefer").into_iter().filter_map(|list| list.to_str().ok());
+    let mut pairs = lists.flat_map(|list| list.split(',')).filter_map(|one| one.split(';').next()?.split_once('='));
+    pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?.1.trim().trim_matches('"').parse().ok()
+}
+
+/// Answers with `later`. Where too many wait already, it answers with `now` and asks the client to pause.
+pub fn answer(
+    node: &Node,
+    mut now: Response,
+    later: impl Future<Output = Result<Response, Problem>> + Send + 'static,
+) -> Response {
+    let Some(place) = node.permits().enter_long_poll() else {
+        now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("30"));
+        return now;
+    };
+    let later: BoxFuture<'static, Response> = Box::pin(async move {
+        let _place = place;
+        later.await.into_response()
+    });
+    let mut placeholder = PLACEHOLDER.into_response();
+    placeholder.extensions_mut().insert(Later(Arc::new(Mutex::new(Some(later)))));
+    placeholder
+}
+
+/// What a placeholder stands for; none for any other response.
+pub(super) fn take(response: &Response) -> Option<BoxFuture<'static, Response>> {
+    (response.status() == PLACEHOLDER).then(|| response.extensions().get::<Later>()?.0.lock().take())?
+}

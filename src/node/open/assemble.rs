@@ -1,0 +1,126 @@
+//! Builds the subsystems of a node, each from those before it.
+
+use super::{NodeOpenError, NodeOptions};
+use crate::access::certificate::Authority;
+use crate::access::departure;
+use crate::access::refusals::Refusals;
+use crate::access::session::SignIns;
+use crate::cluster::clock::WallClock;
+use crate::cluster::durability::DurabilityState;
+use crate::cluster::handle::Cluster;
+use crate::control::Control;
+use crate::diagnostics::crashes::last_words::Ends;
+use crate::diagnostics::inside::InsideCache;
+use crate::diagnostics::mail::Mail;
+use crate::diagnostics::telemetry::Telemetry;
+use crate::diagnostics::top_clients::Counted;
+use crate::disk::DataDisk;
+use crate::documents::DocumentService;
+use crate::kv::Keys;
+use crate::kv::admission::Permits;
+use crate::kv::backup::Backups;
+use crate::stopping::Stopping;
+use crate::tasks::TaskService;
+use crate::update::Updates;
+use crate::{Inner, Node, Upkeep, Who};
+use parking_lot::Mutex;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::redact::Redacted;
+use ringfort_control::group::Group;
+use ringfort_store::identity::Identity;
+use ringfort_store::marks::MarksFile;
+use ringfort_store::partition::open::DiskStore;
+use ringfort_store::roots::Roots;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::watch;
+
+/// What was opened in the data directory.
+pub(super) struct Stored {
+    pub(super) store: DiskStore,
+    pub(super) group: Group,
+    pub(super) marks: MarksFile,
+    pub(super) durability: DurabilityState,
+    pub(super) clock: WallClock,
+    pub(super) context_secret: Redacted<HmacKey>,
+}
+
+pub(super) fn assemble(
+    options: NodeOptions,
+    identity: Identity,
+    authority: Authority,
+    stored: Stored,
+) -> Result<Node, NodeOpenError> {
+    let Stored { store, group, marks, durability, clock, context_secret } = stored;
+    let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
+    let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
+    let (store, stopping, settings) = (Arc::new(store), Stopping::default(), watch::Sender::default());
+    let permits = Arc::new(Permits::new());
+    let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
+    let sight = watch::Sender::default();
+    let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
+    let cluster =
+        Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability, sight).map_err(no_entropy)?);
+    let keys =
+        Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
+    let keys = keys.map_err(no_entropy)?;
+    let (data, changes) = (options.data.clone(), settings.subscribe());
+    let tasks =
+        Arc::new(TaskService::open(data, control.clone(), cluster.clone(), keys.clone(), changes, stopping.clone()));
+    let documents = Arc::new(DocumentService::open(
+        options.data.clone(),
+        control.clone(),
+        cluster.clone(),
+        keys.clone(),
+        stopping.clone(),
+    ));
+    let backups = Arc::new(Backups::new(
+        options.backups,
+        control.clone(),
+        cluster.clone(),
+        keys.clone(),
+        tasks.clone(),
+        documents.clone(),
+        disk.clone(),
+        permits.clone(),
+        stopping.clone(),
+    ));
+    Ok(Node(Arc::new(Inner {
+        identity,
+        authority,
+        store,
+        control,
+        cluster,
+        disk,
+        permits,
+        keys,
+        tasks,
+        documents,
+        backups,
+        stopping,
+        clock,
+        settings,
+        upkeep: Upkeep::default(),
+        telemetry: Telemetry::default(),
+        series: Mutex::default(),
+        beat: watch::Sender::new(0),
+        addresses: OnceLock::new(),
+        closed: watch::Sender::new(false),
+        sign_ins: SignIns::new().map_err(NodeOpenError::SignIns)?,
+        insides: InsideCache::default(),
+        activity: Default::default(),
+        refusals: Refusals::default(),
+        top_clients: Counted::default(),
+        roots: Roots::note(&options.data),
+        files: Mutex::default(),
+        data_dir: options.data,
+        updates: Updates::new(options.updates),
+        bundles: Default::default(),
+        support: options.support,
+        mail: Mail::new(options.mail),
+        snmp: options.snmp,
+        reloads: OnceLock::new(),
+        ends: Ends::default(),
+        boxes: Default::default(),
+        last_minutes: Default::default(),
+    })))
+}

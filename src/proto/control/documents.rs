@@ -1,0 +1,17 @@
+//! Documents within the control state, and the bucket of their old bodies.
+
+use super::{Applied, Refused, State};
+use crate::documents::{BUCKET, DocumentCommand, Documents};
+use crate::kv::bucket::Definition;
+
+impl State {
+    pub(super) fn apply_to_documents(&mut self, command: DocumentCommand) -> Result<Applied, Refused> {
+        let mut documents = Documents::clone(&self.sections.documents);
+        let applied = documents.apply(command)?;
+        if documents.is_used() && !self.buckets.contains_key(BUCKET) {
+            self.add_bucket(BUCKET.to_owned(), Definition::default());
+        }
+        self.sections.documents = documents.into();
+        Ok(applied)
+    }
+}

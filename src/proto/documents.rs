@@ -1,0 +1,429 @@
+//! Documents: configuration whose versions each hold from a given time.
+//!
+//! The version *in force* at a moment has the latest `from` that is not after it; of equal ones, the higher number. The past
+//! is *sealed* up to one moment for all documents. No command changes what was in force up to then, so a question about it
+//! has one answer on every node. Only [`DocumentCommand::ResetSeal`] breaks that rule, to undo the work of wrong clocks.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::rejection::Reason;
+use crate::control::{Applied, Refused};
+use crate::kv::key;
+use crate::tasks::schedule::tick_text;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
+use ringfort_base::shared::Shared;
+use ringfort_base::{checksum, codec, time};
+
+pub mod routes;
+#[cfg(test)]
+mod tests;
+
+/// Holds the bodies that are neither in force nor staged, each under its SHA-256.
+pub const BUCKET: &str = "~documents";
+/// A version travels in one control command.
+pub const BODY_BYTES_MAX: usize = 192 * 1024;
+/// Documents that are not removed.
+pub const DOCUMENTS_MAX: usize = 64;
+/// Every node holds the bodies of current and staged versions in memory.
+const HELD_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Versions of all documents: thirteen years of ten changes a day, in about 5 MB of control state.
+const VERSIONS_MAX: usize = 50_000;
+/// A `from` that lies this little in the past means "now": a request takes time, and clocks differ.
+const LATE_MS_MAX: u64 = 10_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Documents {
+    pub all: BTreeMap<String, Shared<Document>>,
+    pub sealed_ms: u64,
+    /// How often an admin has reset the seal.
+    pub resets: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Document {
+    /// By number, from 1 and without gaps.
+    pub versions: Vec<Version>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    pub number: u64,
+    pub from_ms: u64,
+    pub made_ms: u64,
+    pub author: String,
+    /// Its author named a `from`.
+    pub was_staged: bool,
+    pub is_cancelled: bool,
+    /// None: this version removes the document.
+    pub content: Option<Content>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    pub content_type: String,
+    pub bytes: u64,
+    pub sha256: [u8; 32],
+    /// None once it is in [`BUCKET`].
+    pub body: Option<Blob>,
+}
+
+/// A new version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Draft {
+    pub content: Option<Content>,
+    /// None: at once.
+    pub from_ms: Option<u64>,
+    /// The version that its author has seen; 0 for none at all.
+    pub based_on: Option<u64>,
+    pub author: String,
+    pub at_ms: u64,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DocumentCommand {
+    Put {
+        name: String,
+        draft: Box<Draft>,
+    },
+    Cancel {
+        name: String,
+        number: u64,
+        at_ms: u64,
+    },
+    Seal {
+        at_ms: u64,
+    },
+    ResetSeal {
+        at_ms: u64,
+    },
+    /// The body of this version is in [`BUCKET`].
+    Archive {
+        name: String,
+        number: u64,
+    },
+    /// Appends a version from a backup as it was.
+    Restore {
+        name: String,
+        version: Box<Version>,
+        sealed_ms: u64,
+    },
+}
+
+impl DocumentCommand {
+    /// For the audit: the rest of a sentence that begins with who gives it.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        match self {
+            Self::Put { name, draft } => {
+                let from = draft.from_ms.map(|ms| format!(" from {}", tick_text(ms))).unwrap_or_default();
+                match &draft.content {
+                    Some(content) => format!("sets document `{name}`{from}: {} bytes", content.bytes),
+                    None => format!("removes document `{name}`{from}"),
+                }
+            }
+            Self::Cancel { name, number, .. } => format!("cancels version {number} of document `{name}`"),
+            Self::Seal { .. } => "seals the history of documents".to_owned(),
+            Self::ResetSeal { at_ms } => format!("resets the seal of documents to {}", tick_text(*at_ms)),
+            Self::Archive { name, number } => format!("archives version {number} of document `{name}`"),
+            Self::Restore { name, version, .. } => format!("restores version {} of document `{name}`", version.number),
+        }
+    }
+}
+
+impl Content {
+    #[must_use]
+    pub fn new(content_type: String, body: Blob) -> Self {
+        Self { content_type, bytes: body.0.len() as u64, sha256: checksum::sha256(&[&body.0]), body: Some(body) }
+    }
+
+    /// Its key in [`BUCKET`].
+    #[must_use]
+    pub fn key(&self) -> String {
+        codec::hex(&self.sha256)
+    }
+}
+
+impl Version {
+    /// The body, while the control state holds it.
+    #[must_use]
+    pub fn body(&self) -> Option<&Blob> {
+        self.content.as_ref()?.body.as_ref()
+    }
+
+    /// Names its content, wherever the body is.
+    fn identity(content: Option<&Content>) -> Option<(&str, &[u8; 32])> {
+        content.map(|content| (content.content_type.as_str(), &content.sha256))
+    }
+
+    /// Whether both are the same version, one perhaps from a backup.
+    #[must_use]
+    pub fn is_copy_of(&self, other: &Self) -> bool {
+        (self.number, self.made_ms, Self::identity(self.content.as_ref()))
+            == (other.number, other.made_ms, Self::identity(other.content.as_ref()))
+    }
+}
+
+impl Document {
+    fn valid(&self) -> impl Iterator<Item = &Version> {
+        self.versions.iter().filter(|version| !version.is_cancelled)
+    }
+
+    #[must_use]
+    pub fn version(&self, number: u64) -> Option<&Version> {
+        self.versions.get(usize::try_from(number).ok()?.checked_sub(1)?)
+    }
+
+    fn version_mut(&mut self, number: u64) -> Option<&mut Version> {
+        self.versions.get_mut(usize::try_from(number).ok()?.checked_sub(1)?)
+    }
+
+    #[must_use]
+    pub fn in_force(&self, at_ms: u64) -> Option<&Version> {
+        self.valid().filter(|version| version.from_ms <= at_ms).max_by_key(|version| (version.from_ms, version.number))
+    }
+
+    /// The versions whose time is after this moment.
+    pub fn staged(&self, at_ms: u64) -> impl Iterator<Item = &Version> {
+        self.valid().filter(move |version| version.from_ms > at_ms)
+    }
+
+    /// The version that comes into force next.
+    #[must_use]
+    pub fn next(&self, at_ms: u64) -> Option<&Version> {
+        self.in_force(self.staged(at_ms).map(|version| version.from_ms).min()?)
+    }
+
+    /// Whether it has content now or will have.
+    #[must_use]
+    pub fn is_in_use(&self, at_ms: u64) -> bool {
+        self.in_force(at_ms).into_iter().chain(self.staged(at_ms)).any(|version| version.content.is_some())
+    }
+
+    /// The version that makes this draft a repetition.
+    #[must_use]
+    pub fn same_as(&self, draft: &Draft, now_ms: u64) -> Option<&Version> {
+        let holds = self.in_force(draft.from_ms.unwrap_or(0).max(now_ms))?;
+        let is_timed_alike = draft.from_ms.is_none_or(|from_ms| from_ms <= now_ms || from_ms == holds.from_ms);
+        (is_timed_alike && Version::identity(holds.content.as_ref()) == Version::identity(draft.content.as_ref()))
+            .then_some(holds)
+    }
+
+    /// A change under a staged version is undone when that version comes, so its author must show that they know of it.
+    fn check_basis(&self, name: &str, based_on: Option<u64>, now_ms: u64) -> Result<(), Refused> {
+        let current =
+            self.in_force(now_ms).filter(|version| version.content.is_some()).map_or(0, |version| version.number);
+        let staged = self.staged(now_ms).max_by_key(|version| version.number);
+        match (based_on, staged) {
+            (None, None) => Ok(()),
+            (None, Some(Version { number, from_ms, .. })) => Err(Reason::VersionNeeded.because(format!(
+                "version {number} of `{name}` is staged for {}; look at it, then send `If-Match: \"{number}\"` (`--if-match {number}`)",
+                tick_text(*from_ms)
+            ))),
+            (Some(0), None) if current == 0 => Ok(()),
+            (Some(seen), _) if seen > 0 && (seen == current || staged.is_some_and(|staged| staged.number == seen)) => Ok(()),
+            (Some(_), _) => {
+                let holds = if current == 0 { "no version".to_owned() } else { format!("version {current}") };
+                let comes = staged.map(|staged| format!(", and version {} is staged", staged.number)).unwrap_or_default();
+                Err(Reason::VersionChanged.because(format!("`{name}` is not as you saw it: {holds} is in force{comes}")))
+            }
+        }
+    }
+}
+
+impl Documents {
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        !self.all.is_empty()
+    }
+
+    /// # Errors
+    /// There is no such document.
+    pub fn named(&self, name: &str) -> Result<&Document, Refused> {
+        self.all.get(name).map(|document| &**document).ok_or_else(|| missing(name))
+    }
+
+    fn versions(&self) -> impl Iterator<Item = &Version> {
+        self.all.values().flat_map(|document| &document.versions)
+    }
+
+    /// The `from` of each version that is not sealed yet.
+    pub fn unsealed(&self) -> impl Iterator<Item = u64> {
+        self.all.values().flat_map(|document| document.staged(self.sealed_ms)).map(|version| version.from_ms)
+    }
+
+    /// The versions whose body is still held although they will never be in force again.
+    pub fn to_archive(&self) -> impl Iterator<Item = (&String, &Version)> {
+        self.all.iter().flat_map(move |(name, document)| {
+            let current = document.in_force(self.sealed_ms).map(|version| version.number);
+            let is_over = move |version: &&Version| {
+                version.is_cancelled || (version.from_ms <= self.sealed_ms && Some(version.number) != current)
+            };
+            document
+                .versions
+                .iter()
+                .filter(|version| version.body().is_some())
+                .filter(is_over)
+                .map(move |version| (name, version))
+        })
+    }
+
+    /// # Errors
+    /// [`Refused`], with the state unchanged.
+    pub fn apply(&mut self, command: DocumentCommand) -> Result<Applied, Refused> {
+        match command {
+            DocumentCommand::Put { name, draft } => self.put(name, *draft),
+            DocumentCommand::Cancel { name, number, at_ms } => self.cancel(&name, number, at_ms),
+            DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_ms => {
+                self.sealed_ms = at_ms;
+                Ok(Applied::Changed)
+            }
+            DocumentCommand::Seal { .. } => Ok(Applied::Unchanged),
+            DocumentCommand::ResetSeal { at_ms } => Ok(self.reset_seal(at_ms)),
+            DocumentCommand::Archive { name, number } => {
+                let is_due = self.to_archive().any(|(of, version)| *of == name && version.number == number);
+                let version =
+                    self.all.get_mut(&name).filter(|_| is_due).and_then(|document| document.version_mut(number));
+                let body = version.and_then(|version| version.content.as_mut()?.body.take());
+                Ok(body.map_or(Applied::Unchanged, |_| Applied::Changed))
+            }
+            DocumentCommand::Restore { name, version, sealed_ms } => self.restore(name, *version, sealed_ms),
+        }
+    }
+
+    fn put(&mut self, name: String, draft: Draft) -> Result<Applied, Refused> {
+        check_name(&name)?;
+        let (empty, now_ms) = (Document::default(), draft.at_ms.max(self.sealed_ms));
+        let document = if draft.content.is_some() { self.named(&name).unwrap_or(&empty) } else { self.named(&name)? };
+        if document.same_as(&draft, now_ms).is_some() {
+            return Ok(Applied::Unchanged);
+        }
+        self.check_from(&draft)?;
+        document.check_basis(&name, draft.based_on, now_ms)?;
+        if let Some(content) = &draft.content {
+            self.check_room(content, !document.is_in_use(now_ms), now_ms)?;
+        }
+        let number = document.versions.len() as u64 + 1;
+        let from_ms = draft.from_ms.unwrap_or(0).max(draft.at_ms).max(self.sealed_ms.saturating_add(1));
+        let was_staged = draft.from_ms.is_some_and(|wanted_ms| wanted_ms > now_ms);
+        // The seal puts a version for "now" in force also on a node whose clock is behind.
+        self.sealed_ms = if was_staged { now_ms } else { from_ms };
+        let Draft { content, author, at_ms, .. } = draft;
+        let version = Version { number, from_ms, made_ms: at_ms, author, was_staged, is_cancelled: false, content };
+        self.all.entry(name).or_default().versions.push(version);
+        Ok(Applied::VersionAdded(number))
+    }
+
+    fn check_from(&self, draft: &Draft) -> Result<(), Refused> {
+        let Some(from_ms) = draft.from_ms else { return Ok(()) };
+        let (from, now) = (tick_text(from_ms), tick_text(draft.at_ms));
+        if from_ms.saturating_add(LATE_MS_MAX) < draft.at_ms {
+            return Err(Reason::Invalid
+                .because(format!("from: {from} is in the past (it is {now}), and history does not change")));
+        }
+        if (draft.at_ms.saturating_add(LATE_MS_MAX)..=self.sealed_ms).contains(&from_ms) {
+            return Err(Reason::Conflict.because(format!(
+                "history is sealed up to {}, although it is {now}; correct the clocks, then run `ringfort document reset-seal`",
+                tick_text(self.sealed_ms)
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_room(&self, content: &Content, is_new: bool, now_ms: u64) -> Result<(), Refused> {
+        let held: u64 = self.versions().filter_map(Version::body).map(|body| body.0.len() as u64).sum();
+        let full = |text: String| Err(Reason::Full.because(text));
+        if is_new && self.all.values().filter(|document| document.is_in_use(now_ms)).count() >= DOCUMENTS_MAX {
+            return full(format!("there are {DOCUMENTS_MAX} documents already, which is the most; remove one first"));
+        }
+        if held + content.bytes > HELD_BYTES_MAX {
+            return full(format!(
+                "the current and staged versions of all documents may have {} MiB together",
+                HELD_BYTES_MAX >> 20
+            ));
+        }
+        if self.versions().count() >= VERSIONS_MAX {
+            return full(format!("all documents together may have {VERSIONS_MAX} versions"));
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, name: &str, number: u64, at_ms: u64) -> Result<Applied, Refused> {
+        let version = self.named(name)?.version(number).ok_or_else(|| missing_version(name, number))?;
+        if version.is_cancelled {
+            return Ok(Applied::Unchanged);
+        }
+        if version.from_ms <= at_ms.max(self.sealed_ms) {
+            let from = tick_text(version.from_ms);
+            return Err(Reason::Conflict
+                .because(format!("the time of version {number}, {from}, has come; replace it with a new version")));
+        }
+        if let Some(version) = self.all.get_mut(name).and_then(|document| document.version_mut(number)) {
+            version.is_cancelled = true;
+        }
+        Ok(Applied::Removed)
+    }
+
+    /// Versions that were meant for "now" under the wrong clock stay in force; staged ones wait for their time again.
+    fn reset_seal(&mut self, at_ms: u64) -> Applied {
+        if !self.is_used() {
+            return Applied::Unchanged;
+        }
+        for document in self.all.values_mut() {
+            let immediate = document.versions.iter_mut().filter(|version| !version.was_staged);
+            immediate.for_each(|version| version.from_ms = version.from_ms.min(at_ms));
+        }
+        (self.sealed_ms, self.resets) = (self.sealed_ms.min(at_ms), self.resets + 1);
+        Applied::Changed
+    }
+
+    fn restore(&mut self, name: String, version: Version, sealed_ms: u64) -> Result<Applied, Refused> {
+        check_name(&name)?;
+        if self.named(&name).map_or(0, |document| document.versions.len()) as u64 + 1 != version.number {
+            return Err(Reason::Conflict.because(format!("document `{name}` was changed during the restore")));
+        }
+        self.sealed_ms = self.sealed_ms.max(sealed_ms);
+        self.all.entry(name).or_default().versions.push(version);
+        Ok(Applied::Changed)
+    }
+}
+
+fn check_name(name: &str) -> Result<(), Refused> {
+    let rule = format!(
+        "a document's name has 1 to {BUCKET_NAME_BYTES_MAX} of a-z 0-9 . _ - and begins with a letter or digit"
+    );
+    key::check_bucket_name(name).map_err(|_of_buckets| Refused::BadName(rule))
+}
+
+fn missing(name: &str) -> Refused {
+    Reason::NotFound.because(format!("there is no document `{name}`"))
+}
+
+#[must_use]
+pub fn missing_version(name: &str, number: u64) -> Refused {
+    Reason::NotFound.because(format!("document `{name}` has no version {number}"))
+}
+
+/// Reads a time with its zone, as RFC 3339 writes it.
+///
+/// # Errors
+/// It is none, or has no zone.
+pub fn parse_time(field: &str, text: &str) -> Result<u64, Refused> {
+    // In a query, the `+` of an offset arrives as a space.
+    let mended = text
+        .trim()
+        .rsplit_once(' ')
+        .filter(|(before, _)| before.contains(':'))
+        .map(|(before, zone)| format!("{before}+{zone}"));
+    let time = mended.as_deref().unwrap_or(text.trim()).parse::<jiff::Timestamp>().ok();
+    let ms = time.and_then(|time| u64::try_from(time.as_millisecond()).ok());
+    ms.filter(|ms| time::parse_rfc3339(&time::rfc3339(*ms)).is_some()).ok_or_else(|| {
+        Reason::Invalid.because(format!(
+            "{field}: `{}` is no time with a zone; write it as 2026-12-20T01:00:00Z or 2026-12-20T02:00:00+01:00",
+            text.escape_debug()
+        ))
+    })
+}

@@ -1,0 +1,236 @@
+//! The routing table: a document whose rules say where a device's request goes.
+//!
+//! A rule names one path, or with a final `*` all paths that begin so. An exact rule wins, then the longest prefix.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::access::rights::Area;
+
+/// The name of its document.
+pub const NAME: &str = "routes";
+/// Bytes of a table without white space. It travels in one control command.
+pub const TABLE_BYTES_MAX: usize = 240 * 1024;
+/// Bytes of a table as it is sent.
+pub const SENT_BYTES_MAX: usize = 1024 * 1024;
+const FIELD_BYTES_MAX: usize = 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Rule {
+    pub path: String,
+    pub to: String,
+}
+
+/// Where a path leads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    Redirect(String),
+    Value { bucket: String, key: Vec<u8> },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Table {
+    pub rules: Vec<Rule>,
+    exact: BTreeMap<Vec<u8>, usize>,
+    prefixes: BTreeMap<Vec<u8>, usize>,
+    /// The lengths that prefixes have.
+    lengths: BTreeSet<usize>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sent<'t> {
+    #[serde(borrow)]
+    rules: Vec<&'t RawValue>,
+}
+
+impl Table {
+    /// # Errors
+    /// A sentence that names the first bad rule.
+    pub fn parse(text: &[u8]) -> Result<Self, String> {
+        let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
+        let sent: Sent<'_> = serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
+        let mut table = Self::default();
+        for (at, raw) in sent.rules.into_iter().enumerate() {
+            let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {
+                // Its position counts from the rule, not from the table.
+                format!("rule {}: {}", at + 1, error.to_string().split(" at line ").next().unwrap_or_default())
+            })?;
+            let named =
+                format!("rule {} (`{}`)", at + 1, rule.path.chars().take(80).collect::<String>().escape_debug());
+            table.add(rule).map_err(|why| format!("{named}: {why}"))?;
+        }
+        Ok(table)
+    }
+
+    fn add(&mut self, rule: Rule) -> Result<(), String> {
+        if rule.path.len().max(rule.to.len()) > FIELD_BYTES_MAX {
+            return Err(format!("`path` and `to` may each have {FIELD_BYTES_MAX} bytes"));
+        }
+        let start = rule.start();
+        if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
+            return Err("`path` begins with a slash, and may have a `*` only at its end".to_owned());
+        }
+        match rule.to.strip_prefix("bucket:") {
+            Some(area) => {
+                Area::parse(area).map(drop).map_err(|_not_one| "`to` names no bucket; write bucket:stations")?
+            }
+            None => check_url(&rule.to)?,
+        }
+        let is_prefix = start.len() < rule.path.len();
+        self.lengths.extend(is_prefix.then_some(start.len()));
+        let rules = if is_prefix { &mut self.prefixes } else { &mut self.exact };
+        if let Some(earlier) = rules.insert(start.as_bytes().to_vec(), self.rules.len()) {
+            return Err(format!("rule {} has the same path", earlier + 1));
+        }
+        self.rules.push(rule);
+        Ok(())
+    }
+
+    /// The stored form has one rule a line, so that a diff shows rules.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let lines: Vec<String> = self.rules.iter().filter_map(|rule| serde_json::to_string(rule).ok()).collect();
+        format!("{{\"rules\":[\n{}\n]}}\n", lines.join(",\n"))
+    }
+
+    /// The rule for a decoded path, with its number from 1.
+    #[must_use]
+    pub fn find(&self, path: &[u8]) -> Option<(usize, &Rule)> {
+        let by_prefix = || self.lengths.range(..=path.len()).rev().find_map(|len| self.prefixes.get(path.get(..*len)?));
+        let at = *self.exact.get(path).or_else(by_prefix)?;
+        Some((at + 1, self.rules.get(at)?))
+    }
+}
+
+impl Rule {
+    fn start(&self) -> &str {
+        self.path.strip_suffix('*').unwrap_or(&self.path)
+    }
+
+    /// The bucket that it reads from.
+    #[must_use]
+    pub fn bucket(&self) -> Option<&str> {
+        self.to.strip_prefix("bucket:")?.split('/').next()
+    }
+
+    /// Where a decoded path of this rule leads. None for a path that would climb out of the rule's URL.
+    #[must_use]
+    pub fn target(&self, path: &[u8]) -> Option<Target> {
+        if let Some(area) = self.to.strip_prefix("bucket:") {
+            let (bucket, prefix) = area.split_once('/').unwrap_or((area, ""));
+            let rest = path.get(self.start().rfind('/')? + 1..)?;
+            return Some(Target::Value { bucket: bucket.to_owned(), key: [prefix.as_bytes(), rest].concat() });
+        }
+        if path.split(|byte| b"/\\".contains(byte)).any(|segment| matches!(segment, b"." | b"..")) {
+            return None;
+        }
+        let mut url = self.to.trim_end_matches('/').to_owned();
+        for byte in path {
+            if byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(byte) {
+                url.push(char::from(*byte));
+            } else {
+                url.push_str(&format!("%{byte:02X}"));
+            }
+        }
+        Some(Target::Redirect(url))
+    }
+}
+
+fn check_url(url: &str) -> Result<(), &'static str> {
+    let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
+    let rest = rest.ok_or("`to` is an http or https URL, or bucket:NAME")?;
+    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, "1"));
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(address) => address.parse::<core::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)),
+    };
+    if !is_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
+        return Err("`to` needs a host and perhaps a port, without a user or password");
+    }
+    if !path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte)) {
+        return Err("the request's path is appended to `to`, so it has no query, fragment or space");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+    use serde_json::json;
+
+    use super::{Rule, Table, Target};
+
+    fn table(rules: &[(&str, &str)]) -> Result<Table, String> {
+        let rules: Vec<_> = rules.iter().map(|(path, to)| json!({ "path": path, "to": to })).collect();
+        Table::parse(json!({ "rules": rules }).to_string().as_bytes())
+    }
+
+    fn naive<'r>(rules: &'r [Rule], path: &str) -> Option<&'r Rule> {
+        let fits = rules.iter().filter(|rule| rule.path.strip_suffix('*').is_some_and(|start| path.starts_with(start)));
+        rules.iter().find(|rule| rule.path == path).or_else(|| fits.max_by_key(|rule| rule.path.len()))
+    }
+
+    /// Few letters, so that many paths begin alike.
+    fn path(bits: u32, shortest: u32) -> String {
+        let letters = (0..shortest + bits % 7).map(|at| ['a', 'b', 'é', '/'][(bits >> (4 + 2 * at)) as usize % 4]);
+        std::iter::once('/').chain(letters).collect()
+    }
+
+    proptest! {
+            #![proptest_config(ProptestConfig { cases: 3, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
+            #[test]
+            fn a_table_of_3000_rules_matches_as_a_naive_matcher_does(
+                rules in proptest::collection::vec(any::<u32>(), 5000), paths in proptest::collection::vec(any::<u32>(), 500)) {
+    let rules: std::collections::BTreeSet<String> = rules.iter().map(|bits| path(*bits, 4) + if bits >> 31 == 0 { "*" } else { "" }).collect();
+    let (rules, paths): (Vec<_>, Vec<_>) = (rules.into_iter().take(3000).collect(), paths.iter().map(|bits| path(*bits, 2)).collect());
+    prop_assert_eq!(rules.len(), 3000);
+                let table = table(&rules.iter().map(|path| (path.as_str(), "http://h")).collect::<Vec<_>>()).unwrap();
+                prop_assert_eq!(&Table::parse(table.text().as_bytes()).unwrap(), &table);
+                for path in &paths {
+                    prop_assert_eq!(table.find(path.as_bytes()).map(|(_, rule)| rule), naive(&table.rules, path));
+                }
+                let found = paths.iter().filter(|path| naive(&table.rules, path).is_some()).count();
+                prop_assert!((50..500).contains(&found), "{}", found);
+            }
+        }
+
+    #[test]
+    fn one_bad_rule_refuses_the_table_and_is_named() {
+        let urls = [
+            "ftp://h",
+            "https://",
+            "https://u:p@h",
+            "http://h:99999",
+            "http://h/a?b",
+            "http://h/a b",
+            "bucket:",
+            "bucket:~runs",
+        ];
+        let bad = urls.map(|to| ("/b", to)).into_iter().chain(["b", "/a*b", "/a"].map(|path| (path, "http://h")));
+        for rule in bad {
+            let refused = table(&[("/a", "https://[::1]:8/x/"), rule]).unwrap_err();
+            assert!(refused.starts_with("rule 2 (`"), "{rule:?}: {refused}");
+        }
+        assert_eq!(Table::parse(br#"{"rules":[{"path":"/a"}]}"#).unwrap_err(), "rule 1: missing field `to`");
+    }
+
+    #[test]
+    fn a_path_changes_neither_the_host_nor_the_base_of_its_target() {
+        let target = |to: &str, path: &[u8]| Rule { path: "/s/E*".to_owned(), to: to.to_owned() }.target(path);
+        let url = |text: &str| Some(Target::Redirect(text.to_owned()));
+        assert_eq!(target("https://h/api/", b"/s/E ?#%\\\r\xff"), url("https://h/api/s/E%20%3F%23%25%5C%0D%FF"));
+        assert_eq!(target("https://h", b"/s/E@other"), url("https://h/s/E@other"));
+        assert_eq!(target("https://h/api", b"/s/E/../../../admin"), None);
+        let value = |key: &[u8]| Some(Target::Value { bucket: "b".to_owned(), key: key.to_vec() });
+        assert_eq!(
+            [target("bucket:b", b"/s/EDDF"), target("bucket:b/eu/", b"/s/ED/..")],
+            [value(b"EDDF"), value(b"eu/ED/..")]
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! The sealed past never changes, and the stored bytes of documents.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::{Content, DocumentCommand, Documents, Draft, parse_time};
+use crate::control::rejection::Reason;
+use crate::control::{Applied, Command, Refused, State};
+use ringfort_base::codec::{self, Blob};
+
+const DAY_MS: u64 = 86_400_000;
+
+fn put(text: &str, from_ms: Option<u64>, based_on: Option<u64>, at_ms: u64) -> DocumentCommand {
+    let content = Some(Content::new("text/plain".to_owned(), Blob(text.to_owned().into())));
+    let draft = Draft { content, from_ms, based_on, author: "a".to_owned(), at_ms };
+    DocumentCommand::Put { name: "t".to_owned(), draft: Box::new(draft) }
+}
+
+fn at(documents: &Documents, at_ms: u64) -> Option<u64> {
+    documents.named("t").ok()?.in_force(at_ms).map(|version| version.number)
+}
+
+fn reason(result: Result<Applied, Refused>) -> Reason {
+    let Err(Refused::Rejected { reason, .. }) = result else { panic!("{result:?}") };
+    reason
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(34), ..ProptestConfig::default() })]
+    /// Commands come from nodes whose clocks differ, and may commit long after they were made.
+    #[test]
+    fn no_command_changes_the_sealed_past(steps in proptest::collection::vec((0..5_u8, 0..40_u64, 0..40_u64), 1..40)) {
+        let (mut documents, mut history) = (Documents::default(), Vec::new());
+        for (step, (kind, skew, ahead)) in (1_u64..).zip(steps) {
+            let (at_ms, name, before) = (step * 5 + skew, "t".to_owned(), documents.clone());
+            let staged = documents.named("t").ok().and_then(|it| it.staged(at_ms.max(documents.sealed_ms)).last().map(|it| it.number));
+            let command = match kind {
+                0 => put(&step.to_string(), None, staged, at_ms),
+                1 => put(&step.to_string(), Some(step * 5 + 2 * ahead), staged, at_ms),
+                2 => DocumentCommand::Cancel { name, number: ahead % step + 1, at_ms },
+                3 => DocumentCommand::Archive { name, number: ahead % step + 1 },
+                _ => DocumentCommand::Seal { at_ms },
+            };
+            if documents.apply(command).is_err() {
+                prop_assert!(kind == 2 && documents == before);
+            }
+            let now: Vec<_> = (0..=documents.sealed_ms).map(|ms| at(&documents, ms)).collect();
+            prop_assert!(now.starts_with(&history));
+            history = now;
+            let needed = documents.all.values().flat_map(|it| it.in_force(documents.sealed_ms).into_iter().chain(it.staged(documents.sealed_ms)));
+            prop_assert!(needed.into_iter().all(|version| version.body().is_some()));
+        }
+    }
+}
+
+#[test]
+fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
+    let mut documents = Documents::default();
+    documents.apply(put("one", None, Some(0), DAY_MS)).unwrap();
+    let staged = put("two", Some(3 * DAY_MS), None, DAY_MS);
+    assert_eq!(documents.apply(staged.clone()), Ok(Applied::VersionAdded(2)));
+    assert_eq!(documents.apply(staged), Ok(Applied::Unchanged));
+    assert_eq!(reason(documents.apply(put("fix", None, None, 2 * DAY_MS))), Reason::VersionNeeded);
+    assert_eq!(reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS))), Reason::VersionChanged);
+    assert_eq!(reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS))), Reason::Invalid);
+    assert_eq!(documents.apply(put("fix", None, Some(1), 2 * DAY_MS)), Ok(Applied::VersionAdded(3)));
+    assert_eq!(reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS))), Reason::VersionChanged);
+    assert_eq!([0, 1, 2, 3].map(|day| at(&documents, day * DAY_MS)), [None, Some(1), Some(3), Some(2)]);
+    let cancel = |at_ms| DocumentCommand::Cancel { name: "t".to_owned(), number: 2, at_ms };
+    assert_eq!(reason(documents.apply(cancel(3 * DAY_MS))), Reason::Conflict);
+    assert_eq!(documents.apply(cancel(2 * DAY_MS)), Ok(Applied::Removed));
+    assert_eq!(at(&documents, 3 * DAY_MS), Some(3));
+}
+
+#[test]
+fn a_reset_undoes_the_seal_of_a_wrong_clock() {
+    let mut documents = Documents::default();
+    documents.apply(put("one", None, None, DAY_MS)).unwrap();
+    documents.apply(put("two", None, None, 300 * DAY_MS)).unwrap();
+    let staged = put("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
+    assert_eq!(reason(documents.apply(staged.clone())), Reason::Conflict);
+    documents.apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }).unwrap();
+    documents.apply(staged).unwrap();
+    assert_eq!([1, 2, 3, 300].map(|day| at(&documents, day * DAY_MS)), [1, 2, 3, 3].map(Some));
+}
+
+#[test]
+fn a_time_needs_its_zone() {
+    for text in [
+        "2026-12-20T01:00:00Z",
+        "2026-12-20T01:00Z",
+        "2026-12-20T02:00:00+01:00",
+        "2026-12-20T02:00:00 01:00",
+        "2026-12-20 01:00:00Z",
+    ] {
+        assert_eq!(parse_time("from", text), Ok(1_797_728_400_000), "{text}");
+    }
+    for text in ["2026-12-20T01:00:00", "2026-12-20 01:00", "2026-12-20", "", "1969-01-01T00:00:00Z"] {
+        assert!(parse_time("from", text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn documents_have_these_bytes() {
+    let (mut state, command) = (State::default(), put("one", Some(7), Some(0), 5));
+    let head = postcard::to_stdvec(&state).unwrap();
+    assert!(matches!(state.apply(Command::Document(command.clone())), Err(Refused::Level(_))));
+    state.sections.documents.apply(command.clone()).unwrap();
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let stored =
+        [codec::hex(&Command::Document(command).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
+    assert_eq!(stored.join("\n"), include_str!("golden_v1.hex").trim());
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
