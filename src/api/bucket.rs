@@ -119,7 +119,7 @@ pub async fn make(
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
-    let made = node.put_bucket(&caller, &name, options).await?;
+    let made = node.control().put_bucket(&caller, &name, options).await?;
     let bucket = node.control().bucket_view(&name).await?;
     Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&name, &bucket))))
 }

@@ -25,6 +25,7 @@ pub mod routes;
 pub mod routing;
 mod schema;
 pub mod shared;
+pub mod sources;
 pub mod status;
 pub mod tasks;
 pub mod timeline;

@@ -9,7 +9,7 @@ use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
 use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
-    rescue, ring, shared, status, tasks, timeline, transfer, update,
+    rescue, ring, shared, sources, status, tasks, timeline, transfer, update,
 };
 use crate::{documents, routing as route_table};
 use ringfort_http::route;
@@ -36,6 +36,7 @@ static FILES: &[&Routes] = &[
     &ring::ROUTES,
     &route_table::ROUTES,
     &shared::ROUTES,
+    &sources::ROUTES,
     &status::ROUTES,
     &tasks::ROUTES,
     &timeline::ROUTES,

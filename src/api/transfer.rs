@@ -108,7 +108,7 @@ pub async fn import(
         skip_lines: skip_lines(&query)?,
     };
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
-    let import = node.begin_import(&caller, &name, ImportOptions { shape, existing }, body).await?;
+    let import = node.imports().begin(&caller, &name, ImportOptions { shape, existing }, body).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| import.run(to)));
     }

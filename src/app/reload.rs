@@ -211,7 +211,15 @@ impl Live {
         });
         let (config, names) = (entries.collect(), self.in_force.names());
         let (may_call, certificate) = (self.in_force.may_call(), self.certificate.clone());
-        let cors_origins = self.in_force.cors_origins();
-        self.node.note_settings(Settings { names, may_call, cors_origins, config, certificate, refused: None });
+        let (cors_origins, import_dir) = (self.in_force.cors_origins(), self.in_force.import_dir());
+        self.node.note_settings(Settings {
+            names,
+            may_call,
+            import_dir,
+            cors_origins,
+            config,
+            certificate,
+            refused: None,
+        });
     }
 }

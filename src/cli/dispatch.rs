@@ -9,8 +9,8 @@ use crate::output::{Done, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
     Arguments, Command, admin, alone, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
-    events, install, kv, load, logs, output, place, plan, recover, rescue, shared, status, tasks, timeline, transfer,
-    update,
+    events, install, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks, timeline,
+    transfer, update,
 };
 
 /// Runs the command and returns its exit status. It is not `async`, because the crate that awaits a future compiles it.
@@ -64,6 +64,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
         Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
         Command::Import(options) => transfer::import(&client()?, options, as_json).await,
+        Command::Source(command) => sources::source(&client()?, command, as_json).await,
         Command::Export(options) => transfer::export(&client()?, options).await,
         Command::Backup(options) => backup::make(&client()?, options).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,

@@ -37,6 +37,7 @@ pub mod recover;
 pub mod rescue;
 pub mod secret;
 pub mod shared;
+pub mod sources;
 pub mod status;
 pub mod tasks;
 pub mod timeline;
@@ -132,7 +133,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "mail",
         ],
     ),
-    ("Data", &["bucket", "kv", "import", "export", "backup", "restore", "load"]),
+    ("Data", &["bucket", "kv", "import", "source", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
@@ -242,6 +243,9 @@ pub enum Command {
     Kv(kv::KvCommand),
     /// Import a CSV or NDJSON file
     Import(transfer::ImportArguments),
+    /// Import a file or URL by a schedule
+    #[command(subcommand)]
+    Source(sources::SourceCommand),
     /// Export a bucket to a file
     Export(transfer::ExportArguments),
     /// Save everything in one file

@@ -155,7 +155,7 @@ pub(crate) fn text(value: Option<impl ToString>) -> String {
 }
 
 /// A note comes from a program, and must not steer the terminal.
-fn cell(text: &str) -> String {
+pub(crate) fn cell(text: &str) -> String {
     if text.is_empty() { "-".to_owned() } else { text.replace(char::is_control, " ") }
 }
 

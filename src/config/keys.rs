@@ -19,7 +19,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 34] = [
+pub(super) const KEYS: [KeyDefinition; 35] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -247,9 +247,16 @@ pub(super) const KEYS: [KeyDefinition; 34] = [
     KeyDefinition {
         name: "may_call",
         default: "",
-        help: "what tasks may call besides this machine: HOST:PORT; comma-separated",
+        help: "what tasks and sources may call besides this machine: HOST:PORT; comma-separated",
         live: true,
         check: check_may_call,
+    },
+    KeyDefinition {
+        name: "import_dir",
+        default: "",
+        help: "the directory whose files sources may import; default: they read no files",
+        live: true,
+        check: check_path_or_empty,
     },
     KeyDefinition {
         name: "log",

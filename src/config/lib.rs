@@ -297,6 +297,12 @@ impl Config {
         words(self.value("may_call")).map(str::to_owned).collect()
     }
 
+    /// The directory whose files sources may import.
+    #[must_use]
+    pub fn import_dir(&self) -> Option<PathBuf> {
+        Some(self.value("import_dir")).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+    }
+
     /// Origins of web pages that may use the data routes.
     #[must_use]
     pub fn cors_origins(&self) -> Vec<String> {

@@ -34,6 +34,7 @@ pub mod rescue;
 pub mod ring;
 pub mod settings;
 pub mod show;
+pub mod sources;
 pub mod support;
 pub mod tasks;
 pub mod theme;
@@ -133,6 +134,13 @@ static ROUTES: &[Route] = &[
     }),
     Route::new("POST", documents::ROUTES, Need::Routes, "Replace it, or cancel a staged one", || {
         post(documents::change)
+    }),
+    Route::new("GET", sources::LIST, Need::Observe, "All sources", || get(sources::list)),
+    Route::new("POST", sources::LIST, Need::Operate, "Make a source", || post(sources::create)),
+    Route::new("GET", sources::ONE, Need::Observe, "One source and its runs", || get(sources::show)),
+    Route::new("POST", sources::ONE, Need::Operate, "Change a source", || post(sources::change)),
+    Route::new("POST", sources::ACTION, Need::Operate, "Run, pause, resume, approve or remove it", || {
+        post(sources::act)
     }),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
     Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),

@@ -18,6 +18,7 @@ use crate::inside::{convergence, runtime, timeline};
 use crate::members::one;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::settings::updates;
+use crate::sources;
 use crate::{activity, crashes, logs, members, overview, ring, tasks};
 use ringfort_base::limits::LIVE_STREAMS_MAX;
 use ringfort_base::time;
@@ -63,6 +64,8 @@ enum View {
     Activity(activity::Search),
     /// `/tasks`, or one task; with its buttons where whoever looks may press them.
     Tasks(Option<String>, bool),
+    /// `/sources`, or one source.
+    Sources(Option<String>, sources::Rights),
 }
 
 impl View {
@@ -79,6 +82,9 @@ impl View {
             Some("convergence") => (Self::Convergence, &["view"]),
             Some("updates") => (Self::Updates(may(Need::Admin)), &["view"]),
             Some("tasks") => (Self::Tasks(named.text("id")?.map(str::to_owned), may(Need::Operate)), &["view", "id"]),
+            Some("sources") => {
+                (Self::Sources(named.text("id")?.map(str::to_owned), sources::Rights::of(visitor)), &["view", "id"])
+            }
             Some("runtime") => (Self::Runtime(named.number("node")?), &["view", "node"]),
             Some("inside") => (Self::Within(named.number("node")?.unwrap_or_default()), &["view", "node"]),
             Some("logs") => return Self::of_logs(uri),
@@ -89,7 +95,7 @@ impl View {
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {
                 let detail = "`view` is not one of: overview, members, member, ring, convergence, updates, runtime, inside, \
-                     logs, timeline, crashes, activity, tasks";
+                     logs, timeline, crashes, activity, tasks, sources";
                 return Err(Refused(Problem::bad_request("bad_parameter", detail)));
             }
         };
@@ -114,6 +120,9 @@ impl View {
         }
         if let Self::Tasks(name, may) = self {
             return Some(("tasks", Box::pin(tasks::live(node, name.as_deref(), *may)).await?.into()));
+        }
+        if let Self::Sources(name, rights) = self {
+            return Some(("sources", Box::pin(sources::live(node, name.as_deref(), *rights)).await?.into()));
         }
         if let Self::Activity(search) = self {
             return Some(("activity", activity::live(node, search.clone()).await.render().ok()?.into()));
@@ -141,6 +150,7 @@ impl View {
             | Self::Overview(..)
             | Self::Activity(_)
             | Self::Tasks(..)
+            | Self::Sources(..)
             | Self::Logs(_)
             | Self::Timeline(_)
             | Self::Crashes(_) => return None,

@@ -1,14 +1,14 @@
-//! A node's HTTP call to a program. Whoever defines a task must not reach what only this machine reaches: so a call goes to
+//! A node's HTTP request to another server. Whoever defines one must not reach what only this machine reaches: so a call goes to
 //! loopback or to a host that the configuration names, and follows no redirect.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Empty};
-use hyper::body::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
-use hyper::{Request, StatusCode, Uri, header};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -57,7 +57,7 @@ impl Endpoint {
         let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         if !is_loopback && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
             return Err(format!(
-                "a task calls only its own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
+                "tasks and sources call only their own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
             ));
         }
         Ok(Self { uri, host, port, is_tls })
@@ -98,6 +98,36 @@ impl Endpoint {
         Ok(Box::new(stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?))
     }
 
+    /// Sends one request, and returns when the head of the response has come. It sets no time limit.
+    ///
+    /// # Errors
+    /// For people. The server may have got the request.
+    pub async fn request(
+        &self,
+        stream: Box<dyn Stream>,
+        method: Method,
+        headers: &[(&str, String)],
+        body: Bytes,
+    ) -> Result<Response, String> {
+        let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let mut request = Request::builder()
+            .uri(format!("{}{query}", self.uri.path()))
+            .header(header::HOST, self.uri.authority().map_or("", |authority| authority.as_str()))
+            .header(header::CONNECTION, "close");
+        // Many servers want the length of a POST even where it is 0.
+        if method != Method::GET {
+            request = request.header(header::CONTENT_LENGTH, body.len());
+        }
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
+        let request = request.method(method).body(Full::new(body)).map_err(|error| error.to_string())?;
+        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
+        let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
+        let mut connection = Connection(Some(Box::new(connection)));
+        let response = connection.drive(sender.send_request(request)).await.map_err(|error| error.to_string())?;
+        let (head, body) = response.into_parts();
+        Ok(Response { status: head.status, headers: head.headers, body, connection })
+    }
+
     /// Sends a POST without a body; returns the status and the beginning of the answer when that has ended.
     ///
     /// # Errors
@@ -107,32 +137,67 @@ impl Endpoint {
         stream: Box<dyn Stream>,
         headers: &[(&str, String)],
     ) -> Result<(StatusCode, String), String> {
-        let broke = |error: hyper::Error| format!("the program gave no whole answer: {error}");
-        let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let request = Request::post(format!("{}{query}", self.uri.path()))
-            .header(header::HOST, self.uri.authority().map_or("", |authority| authority.as_str()))
-            .header(header::CONNECTION, "close")
-            .header(header::CONTENT_LENGTH, 0);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
-        let request = request.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-        let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(broke)?;
-        let exchange = async move {
-            let (head, mut body) = sender.send_request(request).await?.into_parts();
-            let mut text = Vec::new();
-            let has_end =
-                [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name));
-            // A program may print its progress while it works.
-            while let Some(frame) = body.frame().await {
-                // Such an answer ends with its connection, which many servers close without telling TLS.
-                if frame.is_err() && !has_end {
-                    break;
-                }
-                text.extend(frame?.into_data().unwrap_or_default().iter().take(TASK_TEXT_BYTES_MAX - text.len()));
+        let broke = |error: String| format!("the program gave no whole answer: {error}");
+        let mut response = self.request(stream, Method::POST, headers, Bytes::new()).await.map_err(broke)?;
+        let mut text = Vec::new();
+        // A program may print its progress while it works.
+        while let Some(piece) = response.piece().await.map_err(broke)? {
+            text.extend(piece.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
+        }
+        Ok((response.status, String::from_utf8_lossy(&text).trim().to_owned()))
+    }
+}
+
+type Http1 = http1::Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>;
+
+/// A connection that works only while its request is awaited, so it needs no task and ends with its response.
+struct Connection(Option<Box<Http1>>);
+
+impl Connection {
+    async fn drive<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        if let Some(connection) = &mut self.0 {
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                // Its error reaches `work`.
+                _ended = connection => {}
             }
-            Ok((head.status, String::from_utf8_lossy(&text).trim().to_owned()))
-        };
-        tokio::join!(exchange, connection).0.map_err(broke)
+        }
+        self.0 = None;
+        work.await
+    }
+}
+
+/// A response whose body is still on its way.
+pub struct Response {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
+    body: Incoming,
+    connection: Connection,
+}
+
+impl Response {
+    /// Whether the body has a length or a last chunk. Otherwise a broken connection looks like its end.
+    #[must_use]
+    pub fn has_end(&self) -> bool {
+        match self.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
+            Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),
+            None => self.headers.contains_key(header::CONTENT_LENGTH),
+        }
+    }
+
+    /// The next piece of the body; none at its end.
+    ///
+    /// # Errors
+    /// For people: the body broke off.
+    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
+        match self.connection.drive(self.body.frame()).await {
+            Some(Ok(frame)) => Ok(Some(frame.into_data().unwrap_or_default())),
+            Some(Err(error)) if self.has_end() => Err(error.to_string()),
+            // Such a body ends with its connection, which many servers close without telling TLS.
+            Some(Err(_)) | None => Ok(None),
+        }
     }
 }
 

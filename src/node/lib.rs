@@ -39,7 +39,9 @@ use crate::documents::DocumentService;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
+use crate::kv::import::Imports;
 use crate::settings::{ReloadRequest, Settings};
+use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
 use crate::update::Updates;
@@ -64,6 +66,7 @@ pub mod error;
 pub mod kv;
 pub mod open;
 pub mod settings;
+pub mod sources;
 mod stopping;
 pub mod tasks;
 pub mod update;
@@ -91,6 +94,8 @@ struct Inner {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     keys: Keys,
+    imports: Imports,
+    sources: Arc<Sources>,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
     backups: Arc<Backups>,
@@ -197,6 +202,16 @@ impl Node {
     #[must_use]
     pub fn keys(&self) -> &Keys {
         &self.0.keys
+    }
+
+    #[must_use]
+    pub fn imports(&self) -> &Imports {
+        &self.0.imports
+    }
+
+    #[must_use]
+    pub fn sources(&self) -> &Sources {
+        &self.0.sources
     }
 
     #[must_use]

@@ -1,6 +1,7 @@
 //! Shows the configuration and passes reload requests to `app`, which reads the files. All values can be shown, because
 //! a key holds at most the path of a secret.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -36,6 +37,8 @@ pub struct Settings {
     pub names: Vec<String>,
     /// `HOST:PORT` of what tasks may call besides this machine.
     pub may_call: Vec<String>,
+    /// The directory whose files sources may import.
+    pub import_dir: Option<PathBuf>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
     pub config: Vec<ConfigEntry>,

@@ -17,6 +17,7 @@ use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::backup::format::SavedTask;
 use crate::settings::Settings;
+use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::dispatcher::Dispatcher;
 use ringfort_base::id::NodeId;
@@ -33,6 +34,7 @@ use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
 
 mod dispatcher;
+pub(crate) mod lease;
 pub mod ledger;
 mod runner;
 pub mod view;
@@ -46,6 +48,8 @@ pub struct TaskService {
     cluster: Arc<Cluster>,
     /// For the ledgers.
     keys: Keys,
+    /// Runs the tasks that are sources.
+    sources: Arc<Sources>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
     /// Schedules the tasks that run once for the cluster.
@@ -91,6 +95,7 @@ impl TaskService {
         control: Arc<Control>,
         cluster: Arc<Cluster>,
         keys: Keys,
+        sources: Arc<Sources>,
         settings: watch::Receiver<Arc<Settings>>,
         stopping: Stopping,
     ) -> Self {
@@ -102,6 +107,7 @@ impl TaskService {
             control,
             cluster,
             keys,
+            sources,
             settings,
             stopping,
         }

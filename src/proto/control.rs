@@ -23,6 +23,7 @@ use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
+use crate::sources::state::SourceCommand;
 use crate::tasks::TaskError;
 use crate::tasks::state::{TaskCommand, Tasks};
 use ringfort_base::checksum::HmacKey;
@@ -44,6 +45,7 @@ pub mod recovery;
 pub mod rejection;
 pub mod restore;
 pub mod secret;
+mod sources;
 pub mod stored;
 mod tasks;
 pub mod update;
@@ -283,6 +285,7 @@ pub enum Command {
     /// Lets the cluster use newer formats. Every variant below this one needs a level: see [`Command::level`].
     RaiseLevel(Format),
     Document(DocumentCommand),
+    Source(SourceCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -471,6 +474,7 @@ impl State {
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
+            Command::Source(command) => self.apply_to_sources(command),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

@@ -16,4 +16,5 @@ pub mod documents;
 pub mod kv;
 pub mod message;
 pub mod mutant;
+pub mod sources;
 pub mod tasks;

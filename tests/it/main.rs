@@ -69,6 +69,7 @@ mod root;
 mod routes;
 mod secrets;
 mod sign_in;
+mod sources;
 mod styles;
 mod supervised;
 mod support;

@@ -458,6 +458,9 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/documents", "PUT", "/v1/documents/{name}"),
     ("/documents/{name}", "PUT", "/v1/documents/{name}"),
     ("/routes", "PUT", "/v1/routes"),
+    ("/sources", "PUT", "/v1/sources/{name}"),
+    ("/sources/{name}", "PUT", "/v1/sources/{name}"),
+    ("/sources/{name}/{action}", "POST", "/v1/sources/{name}/run"),
     ("/support", "POST", "/v1/debug/bundle"),
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];

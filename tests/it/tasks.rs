@@ -18,7 +18,7 @@ use crate::{support, wire};
 mod alone;
 
 /// A schedule that leaves all runs to the test.
-const RARELY: &str = "400d";
+pub const RARELY: &str = "400d";
 
 /// How often a takeover is measured. With more than one round the machine is the test's own, and the bounds are exact.
 fn rounds() -> u64 {
@@ -76,14 +76,14 @@ impl Call {
 }
 
 /// Repeats a request while the cluster has no leader.
-async fn ask(client: &Client, method: &str, path: &str, document: Value) -> Reply {
+pub async fn ask(client: &Client, method: &str, path: &str, document: Value) -> Reply {
     let body = if document.is_null() { String::new() } else { document.to_string() };
     let path = format!("/v1/{path}");
     eventually(&path, async || Some(call(client, method, &path, &[], body.clone()).await).filter(|it| it.status != 503))
         .await
 }
 
-async fn get(client: &Client, path: &str) -> Value {
+pub async fn get(client: &Client, path: &str) -> Value {
     ask(client, "GET", path, Value::Null).await.json()
 }
 
@@ -108,7 +108,7 @@ fn brief(row: &Value) -> Value {
 }
 
 /// Waits until the loss of any one of three nodes leaves a majority.
-async fn three_vote(client: &Client) {
+pub async fn three_vote(client: &Client) {
     eventually("three voters that are up", async || {
         let members = get(client, "members").await;
         let voters = members["members"].as_array()?.iter().filter(|it| it["voter"] == true && it["state"] == "up");

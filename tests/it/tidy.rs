@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 620;
 
 /// Lower this when a subsystem gets a struct of its own. Never raise it.
-const FILES_WITH_NODE_METHODS: usize = 81;
+const FILES_WITH_NODE_METHODS: usize = 80;
 
 /// The layers that each may use. Cargo forbids only circles.
 const LAYERS: [(&str, &str); 11] = [

@@ -218,7 +218,7 @@ async fn an_import_that_cannot_begin_changes_nothing() {
 }
 
 /// The most memory that the worker ever held, in MiB.
-async fn peak_mib(node: &Node) -> u64 {
+pub async fn peak_mib(node: &Node) -> u64 {
     let pid = node.status().await["worker_pid"].clone();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();

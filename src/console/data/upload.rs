@@ -71,7 +71,7 @@ async fn begin(
     upload: Upload,
 ) -> Result<String, Problem> {
     let options = options(fields).map_err(|wrong| Problem::unprocessable("unsuitable", wrong))?;
-    let import = node.begin_import(&visit.caller, bucket, options, upload.file()).await.map_err(|error| {
+    let import = node.imports().begin(&visit.caller, bucket, options, upload.file()).await.map_err(|error| {
         let detail = without_flags(&error.to_string());
         Problem { detail, ..Problem::from(error) }
     })?;

@@ -108,7 +108,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         ttl_ms: Some(ttl_ms),
         class: Some(class),
     };
-    node.put_bucket(&visit.caller, &wizard.answers.name, options).await?;
+    node.control().put_bucket(&visit.caller, &wizard.answers.name, options).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
 }
 

@@ -1,5 +1,6 @@
 //! A view of the control state with its lookups, the interface to the network, and the notices of other nodes.
 
+use std::collections::BTreeMap;
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
@@ -16,11 +17,13 @@ use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::control::members::Member;
+use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, Notice};
+use ringfort_proto::sources::definition::Mode;
 
 /// Why there is no answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,6 +90,8 @@ pub struct View {
     buckets: HashMap<BucketId, Known>,
     /// Buckets that an unfinished restore keeps closed.
     closed: BTreeSet<String>,
+    /// The source that owns each mirrored bucket.
+    mirrors: BTreeMap<String, String>,
 }
 
 impl View {
@@ -95,7 +100,16 @@ impl View {
         let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
         let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
         let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
-        Self { index, state, buckets, closed }
+        let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
+        let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
+        Self { index, state, buckets, closed, mirrors }
+    }
+
+    /// Refuses a client's write to a mirror's bucket, which a later run would undo.
+    pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
+        let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
+        let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
+        Err(Reason::Conflict.because(why).into())
     }
 
     /// Who owns a partition.

@@ -194,6 +194,7 @@ impl Node {
             finding.cause = format!("{called}: {}", finding.cause);
         }
         found.extend(self.findings_of_the_cluster());
+        found.extend(self.sources().finding());
         found
     }
 

@@ -222,6 +222,7 @@ impl Node {
             gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
         ];
         gauges.extend(self.documents().gauges());
+        gauges.extend(self.sources().gauges());
         self.0.telemetry.prometheus(&gauges)
     }
 }

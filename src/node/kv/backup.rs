@@ -117,11 +117,16 @@ impl Backups {
             node: self.cluster.who.name.clone(),
             at: time::rfc3339(time::wall_ms()),
         };
+        let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
         let access = Access {
             users: (*state.users).clone(),
             tokens: state.tokens.values().cloned().collect(),
             layout_commit: state.layout_commit,
-            tasks: state.tasks.all.iter().map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
+            tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
+            sources: state
+                .sources()
+                .map(|(name, source, task)| (name.clone(), source.definition.document(&task.definition)))
+                .collect(),
         };
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;

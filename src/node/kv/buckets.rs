@@ -2,6 +2,7 @@
 
 use crate::Node;
 use crate::access::Caller;
+use crate::control::Control;
 use crate::error::NodeError;
 use ringfort_base::time;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
@@ -22,13 +23,7 @@ pub struct BucketOptions {
     pub class: Option<Class>,
 }
 
-impl Node {
-    /// All buckets by name.
-    #[must_use]
-    pub fn buckets(&self) -> Vec<(String, Bucket)> {
-        self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
-    }
-
+impl Control {
     /// Makes or changes a bucket. Returns whether it is new.
     ///
     /// # Errors
@@ -36,7 +31,7 @@ impl Node {
     pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
         // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
         // nothing is changed anyway.
-        self.0.control.group.catch_up().await?;
+        self.group.catch_up().await?;
         self.view().check_open(name)?;
         if restore::is_marker(name) {
             return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
@@ -44,11 +39,19 @@ impl Node {
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
         let definition = with_options(known.unwrap_or_default(), &options);
         let command = Command::PutBucket { name: name.to_owned(), definition };
-        let applied = self.control().order(caller, command).await?;
+        let applied = self.order(caller, command).await?;
         if applied == Applied::Made {
             tracing::info!(bucket = name, "bucket made");
         }
         Ok(applied == Applied::Made)
+    }
+}
+
+impl Node {
+    /// All buckets by name.
+    #[must_use]
+    pub fn buckets(&self) -> Vec<(String, Bucket)> {
+        self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
     }
 
     /// Removes a bucket and all its data. An unfinished restore of that bucket is given up.

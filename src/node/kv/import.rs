@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::io::Seek;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -16,13 +17,17 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::access::Caller;
+use crate::control::Control;
+use crate::disk::DataDisk;
 use crate::error::NodeError;
-use crate::kv::admission::Permit;
+use crate::kv::Keys;
+use crate::kv::admission::{Permit, Permits};
 use crate::kv::buckets::BucketOptions;
 use crate::kv::import::row_write::ExistingRow;
 use crate::kv::import::rows::{Entry, Format, Row, Rows, Shape};
 use crate::kv::import::storing::{Progress, Storing};
-use crate::{Node, worker};
+use crate::tasks::lease::LeaseWatch;
+use crate::worker;
 use ringfort_base::{compressed, rng, time};
 use ringfort_proto::control::{Bucket, Command, Refused};
 use ringfort_proto::kv::bucket::{Definition, Kind};
@@ -75,6 +80,9 @@ pub struct ImportReport {
     pub rows: u64,
     /// Rows written, all of them on disk.
     pub stored: u64,
+    /// Of those, the rows that replaced another value.
+    #[serde(skip)]
+    pub changed: u64,
     /// Rows that were there already.
     pub unchanged: u64,
     /// Rows not stored, as something is wrong with them.
@@ -105,7 +113,9 @@ pub enum ImportProgress {
 
 /// An import whose file is there and good.
 pub struct Import {
-    node: Node,
+    imports: Imports,
+    /// Of the task that runs it.
+    lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
     options: ImportOptions,
@@ -115,12 +125,54 @@ pub struct Import {
     place: Permit,
 }
 
-impl Node {
+/// Imports files, for requests and for sources.
+#[derive(Clone)]
+pub struct Imports {
+    pub(crate) control: Arc<Control>,
+    pub(crate) keys: Keys,
+    pub(crate) disk: Arc<DataDisk>,
+    pub(crate) permits: Arc<Permits>,
+}
+
+/// A file that was read once and found good. Nothing is changed yet.
+pub(crate) struct Surveyed {
+    options: ImportOptions,
+    file: File,
+    survey: Survey,
+    place: Permit,
+}
+
+/// Which keys a file has, by their digests.
+pub(crate) struct FileKeys {
+    pub(crate) rows: u64,
+    pub(crate) rejected: u64,
+    seed: u64,
+    digests: HashSet<u64>,
+}
+
+impl FileKeys {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.digests.contains(&xxh3_64_with_seed(key, self.seed))
+    }
+}
+
+impl Surveyed {
+    pub(crate) fn take_keys(&mut self) -> FileKeys {
+        let Survey { rows, rejected, seed, .. } = self.survey;
+        FileKeys { rows, rejected, seed, digests: std::mem::take(&mut self.survey.digests) }
+    }
+}
+
+impl Imports {
+    pub(crate) fn new(control: Arc<Control>, keys: Keys, disk: Arc<DataDisk>, permits: Arc<Permits>) -> Self {
+        Self { control, keys, disk, permits }
+    }
+
     /// Takes a file in, reads it once, and makes the bucket where it is missing.
     ///
     /// # Errors
     /// [`NodeError`]: nothing was changed.
-    pub async fn begin_import(
+    pub async fn begin(
         &self,
         caller: &Caller,
         name: &str,
@@ -128,16 +180,29 @@ impl Node {
         body: Pieces,
     ) -> Result<Import, NodeError> {
         check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
+        self.control.view().check_writable(name)?;
         // Refused before it is sent; but a slow upload takes no place from others.
-        drop(self.permits().long_job()?);
-        let file = self.disk().take_in(body).await;
+        drop(self.permits.long_job()?);
+        let file = self.disk.take_in(body).await;
         // First, because lost access is also a reason why an upload breaks off.
-        self.control().recheck(caller)?;
-        let file = file?;
-        let place = self.permits().long_job()?;
-        let (shape, node) = (options.shape, self.clone());
+        self.control.recheck(caller)?;
+        let mut surveyed = self.survey(file?, options).await?;
+        // Only a mirror needs them, and they take memory.
+        drop(surveyed.take_keys());
+        // A mirror may have taken the bucket during the upload.
+        self.control.view().check_writable(name)?;
+        let import = self.prepare(caller, name, surveyed, None).await?;
+        // Before the first row: nothing is imported that the audit does not know of.
+        self.control.order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
+        Ok(import)
+    }
+
+    /// The first reading.
+    pub(crate) async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
+        let place = self.permits.long_job()?;
+        let (shape, disk) = (options.shape, Arc::clone(&self.disk));
         let read = worker::block("reading a file", move || {
-            let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, node.disk())?;
+            let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
             let mut survey = Survey::of(&file, &shape)?;
             survey.layout_notes.splice(..0, notes);
             Ok((file, shape, survey))
@@ -145,24 +210,44 @@ impl Node {
         let (file, shape, survey) = read.await?;
         let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
-        let made = match self.control().view_with(name).await {
+        Ok(Surveyed { options, file, survey, place })
+    }
+
+    /// Makes the bucket where it is missing. With a lease, the import writes only while that lasts.
+    pub(crate) async fn prepare(
+        &self,
+        caller: &Caller,
+        name: &str,
+        surveyed: Surveyed,
+        lease: Option<LeaseWatch>,
+    ) -> Result<Import, NodeError> {
+        let Surveyed { options, file, survey, place } = surveyed;
+        let made = match self.control.view_with(name).await {
             Ok(_) => false,
             Err(_missing) if !caller.only.is_empty() => {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }
-            Err(_missing) => self.put_bucket(caller, name, survey.options()).await?,
+            Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
         };
-        let bucket = self.control().view_with(name).await?.named(name)?.clone();
-        // Before the first row: nothing is imported that the audit does not know of.
-        self.control().order_in_words(caller, format!("imports into bucket `{name}`"), Command::Note).await?;
+        let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),
             bucket_made: made,
             notes: survey.notes(),
             ..ImportReport::default()
         };
-        Ok(Import { node: self.clone(), caller: caller.clone(), bucket, options, file, survey, report, place })
+        Ok(Import {
+            imports: self.clone(),
+            lease,
+            caller: caller.clone(),
+            bucket,
+            options,
+            file,
+            survey,
+            report,
+            place,
+        })
     }
 }
 
@@ -172,18 +257,18 @@ impl Import {
     /// # Errors
     /// [`NodeError`]: the rows before are stored, and doing it again goes on.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
-        let Self { node, caller, bucket, options, file, survey, report, place } = self;
+        let Self { imports, lease, caller, bucket, options, file, survey, report, place } = self;
         let columns = merged(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
         let (existing, shape) = (options.existing, options.shape);
-        let storing = Storing::new(node.keys().clone(), bucket, existing, report, Progress::new(to, survey.rows));
+        let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
         let stored = worker::block("importing", move || {
             let _place = place;
             store_all(storing, &survey, &file, &shape)
         });
         let report = stored.await?;
         if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {
-            node.control().order(&caller, Command::SetColumns { bucket: name, columns }).await?;
+            imports.control.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
         }
         Ok(report)
     }
@@ -232,6 +317,8 @@ struct Survey {
     has_concurrent: bool,
     /// Makes one file's keys collide in one import at most.
     seed: u64,
+    /// Of all its keys.
+    digests: HashSet<u64>,
     /// Of each key that several rows have the number and the line of the last one, by a digest of the key. Several rows may
     /// stand in one line.
     repeated: HashMap<u64, (u64, u64)>,
@@ -260,6 +347,7 @@ impl Survey {
                 }
             }
         }
+        survey.digests = seen;
         survey.definition = rows.take_definition();
         Ok(survey)
     }

@@ -139,6 +139,7 @@ impl Keys {
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
+        view.check_writable(bucket)?;
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, &key);
         let owners = owners_of(&view, bucket, &place);

@@ -19,6 +19,8 @@ use crate::documents::DocumentService;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
+use crate::kv::import::Imports;
+use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
 use crate::update::Updates;
@@ -44,6 +46,7 @@ pub(super) struct Stored {
     pub(super) context_secret: Redacted<HmacKey>,
 }
 
+#[expect(clippy::too_many_lines, reason = "a list: one statement for each subsystem, one line for each field")]
 pub(super) fn assemble(
     options: NodeOptions,
     identity: Identity,
@@ -63,9 +66,18 @@ pub(super) fn assemble(
     let keys =
         Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
     let keys = keys.map_err(no_entropy)?;
+    let imports = Imports::new(control.clone(), keys.clone(), disk.clone(), permits.clone());
+    let sources = Arc::new(Sources::new(imports.clone(), cluster.clone(), settings.subscribe()));
     let (data, changes) = (options.data.clone(), settings.subscribe());
-    let tasks =
-        Arc::new(TaskService::open(data, control.clone(), cluster.clone(), keys.clone(), changes, stopping.clone()));
+    let tasks = Arc::new(TaskService::open(
+        data,
+        control.clone(),
+        cluster.clone(),
+        keys.clone(),
+        sources.clone(),
+        changes,
+        stopping.clone(),
+    ));
     let documents = Arc::new(DocumentService::open(
         options.data.clone(),
         control.clone(),
@@ -93,6 +105,8 @@ pub(super) fn assemble(
         disk,
         permits,
         keys,
+        imports,
+        sources,
         tasks,
         documents,
         backups,

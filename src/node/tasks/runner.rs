@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::NodeError;
 use crate::tasks::TaskService;
+use crate::tasks::lease::{LeaseKeeper, LeaseWatch};
 use crate::worker;
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
 use ringfort_net::roots;
@@ -93,10 +94,12 @@ impl TaskService {
                 continue;
             };
             holder = self.holder(None);
+            let keeper = LeaseKeeper::new(lease.good_for_ms);
+            let watch = keeper.watch();
             let outcome = tokio::select! {
                 biased;
-                outcome = Box::pin(self.run_try(&name, lease)) => outcome,
-                () = self.keep_lease(&name, lease.fence) => None,
+                outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
+                () = self.keep_lease(&name, lease.fence, keeper) => None,
             };
             // After a failure this node stands back, so that the next try goes to another machine's program.
             pause = match outcome {
@@ -114,17 +117,22 @@ impl TaskService {
     }
 
     /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts if nobody took over.
-    async fn keep_lease(&self, name: &str, fence: u64) {
+    async fn keep_lease(&self, name: &str, fence: u64, keeper: LeaseKeeper) {
         loop {
             sleep(BEAT).await;
-            if let Err(NodeError::Control(_)) = self.beat(name, fence).await {
-                // A report may be on its way, and the program may be about to answer.
-                return sleep(BEAT).await;
+            match self.beat(name, fence).await {
+                Ok(lease) => keeper.renew(lease.good_for_ms),
+                Err(NodeError::Control(_)) => {
+                    drop(keeper);
+                    // A report may be on its way, and the program may be about to answer.
+                    return sleep(BEAT).await;
+                }
+                Err(_no_leader) => {}
             }
         }
     }
 
-    async fn run_try(&self, name: &str, lease: Lease) -> Option<Outcome> {
+    async fn run_try(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
         let Ok(_calling) = self.calls.try_read() else {
             return self
                 .end_try(name, lease.fence, Outcome::Missed, "its machine stopped")
@@ -135,7 +143,16 @@ impl TaskService {
         // The definition is then at least as new as the try.
         self.dispatcher_of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
         let definition = self.called_definition(name)?;
-        let called = timeout(Duration::from_millis(definition.limit_ms), self.call(name, &definition, lease)).await;
+        let limit = Duration::from_millis(definition.limit_ms);
+        let called = if self.control.state().source(name).is_ok() {
+            match timeout(limit, Box::pin(self.sources.run(name, lease, watch))).await {
+                // A source reports its end together with its counts.
+                Ok(outcome) => return outcome,
+                Err(late) => Err(late),
+            }
+        } else {
+            timeout(limit, self.call(name, &definition, lease)).await
+        };
         let (outcome, note) = called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
         loop {
             match self.end_try(name, lease.fence, outcome, &note).await {

@@ -133,7 +133,7 @@ impl RunView {
 }
 
 impl TaskView {
-    fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
+    pub(crate) fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
         let Task { definition, paused, .. } = task;
         let next_ms =
             definition.schedule.next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms))).filter(|_| !paused);

@@ -43,6 +43,7 @@ impl State {
             | Command::Update(_)
             | Command::Task(_)
             | Command::Document(_)
+            | Command::Source(_)
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };

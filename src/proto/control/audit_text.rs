@@ -60,6 +60,7 @@ impl Command {
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
             Self::Document(command) => command.in_words(),
+            Self::Source(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
             }
@@ -99,6 +100,7 @@ impl Command {
             | Self::Update(_)
             | Self::Task(_)
             | Self::Document(_)
+            | Self::Source(_)
             | Self::RaiseLevel(_) => false,
         }
     }

@@ -17,6 +17,9 @@ impl State {
     pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
         key::check_bucket_name(&name).map_err(|error| Refused::BadName(error.to_string()))?;
         definition.check()?;
+        if definition.ttl_ms.is_some() {
+            self.check_ttl_allowed(&name)?;
+        }
         if let Some(bucket) = self.buckets.get_mut(&name) {
             if bucket.definition == definition {
                 return Ok(Applied::Unchanged);
@@ -59,6 +62,7 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
+        self.check_no_source_fills(&name)?;
         match self.buckets.remove(&name) {
             Some(_) => {
                 // It may have been the one that a transition waited for.

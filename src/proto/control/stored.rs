@@ -16,6 +16,7 @@ use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
 use crate::documents::Documents;
+use crate::sources::state::Sources;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
 use ringfort_base::shared::Shared;
@@ -23,21 +24,24 @@ use ringfort_base::shared::Shared;
 /// Tags are stored: never change or reuse one.
 const FORMAT: u32 = 1;
 const DOCUMENTS: u32 = 2;
+const SOURCES: u32 = 3;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
     pub format: Option<Format>,
     pub documents: Shared<Documents>,
+    pub sources: Shared<Sources>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents } = self;
+        let Self { format, documents, sources } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
+            (!sources.is_empty()).then(|| (SOURCES, postcard::to_stdvec(sources))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -48,6 +52,7 @@ impl Sections {
             match *tag {
                 FORMAT => sections.format = Some(whole(bytes)?),
                 DOCUMENTS => sections.documents = whole(bytes)?,
+                SOURCES => sections.sources = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -13,6 +13,11 @@ const FIRST: &str = "0.2.0";
 
 impl State {
     pub(super) fn apply_to_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
+        self.check_not_of_source(&command)?;
+        self.change_tasks(command)
+    }
+
+    pub(super) fn change_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         let mut tasks = Tasks::clone(&self.tasks);
         if !tasks.is_used() {
             // A node that has not announced itself yet has no release.

@@ -410,6 +410,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::SourceFailed
         | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::DiskFull
@@ -483,6 +484,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::RequestsRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::SourceFailed
         | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::Twin

@@ -231,6 +231,28 @@ impl Tasks {
         }
     }
 
+    /// Asks for a run by hand. Unlike [`Change::RunNow`], it waits for a run that is under way.
+    pub(crate) fn queue_run(&mut self, name: &str, at_ms: u64) -> Result<Applied, TaskError> {
+        let mut task = self.named(name)?.clone();
+        // A request with the time of the last served one would count as served.
+        task.requested_ms = if at_ms | 1 == task.served_ms { task.served_ms + 2 } else { at_ms | 1 };
+        Ok(self.store(name.to_owned(), task))
+    }
+
+    /// Ends the current try. With `is_last` it also ends the run, whatever tries are left.
+    pub(crate) fn report(&mut self, name: &str, fence: u64, end: End, is_last: bool) -> Result<(), TaskError> {
+        let mut task = self.named(name)?.clone();
+        if task.current().is_none_or(|current| current.fence != fence) {
+            return Err(TaskError::Fenced { given: fence, latest: task.fence });
+        }
+        task.change(name, Change::Report { fence, end }, self.leader)?;
+        if is_last {
+            task.end_run();
+        }
+        self.store(name.to_owned(), task);
+        Ok(())
+    }
+
     fn define(&self, name: &str, definition: Definition, fence_floor: u64, at_ms: u64) -> Result<Task, TaskError> {
         if let Ok(known) = self.named(name) {
             if (known.definition.on, known.definition.is_always()) != (definition.on, definition.is_always()) {

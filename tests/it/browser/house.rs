@@ -148,6 +148,10 @@ impl House {
             let answer = call(&client, "PUT", &format!("/v1/{path}"), &[], document.to_string()).await;
             assert!(answer.status < 300, "{answer:?}");
         }
+        // A paused source raises no alarm on the other pages.
+        let source = json!({ "from": self.at("/sign-in"), "bucket": "feed", "every": "400d", "mode": "mirror" });
+        assert_eq!(call(&client, "PUT", "/v1/sources/feed", &[], source.to_string()).await.status, 201);
+        assert_eq!(call(&client, "POST", "/v1/sources/feed/pause", &[], "").await.status, 200);
         for writer in ["one", "two"] {
             self.put("shared/argued", "application/json", json!({ "by": writer, "n": [1, 2, 3] }).to_string()).await;
         }

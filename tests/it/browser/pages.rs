@@ -61,6 +61,8 @@ const PAGES: &[(&str, &str)] = &[
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),
+    ("sources", "/sources"),
+    ("source", "/sources/feed"),
     ("tasks", "/tasks"),
     ("task", "/tasks/nightly"),
     ("convergence", "/convergence"),

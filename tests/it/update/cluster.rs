@@ -1,6 +1,7 @@
 //! Updates of three machines, and their ways back.
 
 use futures_util::future::join_all;
+use serde_json::json;
 
 use crate::support::call;
 use crate::support::eventually;
@@ -28,12 +29,17 @@ pub async fn level_waits_for_finish(site: &Site) {
     let refused = site.order("raise").await;
     assert_eq!(refused.problem(), (409, "update_not_finished".to_owned()));
     assert!(refused.text().contains("`ringfort update finish`"), "{refused:?}");
-    let features =
-        [("PUT", "/v1/documents/tariff", "{}"), ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#)];
+    let source =
+        json!({ "from": site.nodes[0].url().await + "/healthz", "bucket": "feed", "every": "400d" }).to_string();
+    let features = [
+        ("PUT", "/v1/documents/tariff", "{}"),
+        ("PUT", "/v1/sources/feed", source.as_str()),
+        ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),
+    ];
     let owner = site.nodes[0].owner();
     for (method, path, body) in features {
         assert_eq!(
-            call(&owner, method, path, &[], body).await.problem(),
+            call(&owner, method, path, &[], body.to_owned()).await.problem(),
             (409, "update_not_finished".to_owned()),
             "{path}"
         );
@@ -42,7 +48,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;
     for (method, path, body) in features {
-        assert_eq!(call(&owner, method, path, &[], body).await.status, 201, "{path}");
+        assert_eq!(call(&owner, method, path, &[], body.to_owned()).await.status, 201, "{path}");
     }
 }
 

@@ -13,7 +13,7 @@ use ringfort_proto::control::State;
 /// A shorter name is a word of the texts, too.
 const NAME_LETTERS_MIN: usize = 2;
 /// What stands before a name in a sentence, also of one that is gone.
-const NAMED: [&str; 7] = ["user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
+const NAMED: [&str; 8] = ["source `", "user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
 /// In the audit, what stands before the buckets and key prefixes of a limited token. They end the sentence.
 const AREAS: &str = ", only in `";
 

@@ -38,10 +38,23 @@ impl Secrets {
         });
         let birth =
             state.birth.as_ref().map(|birth| ("the secret of the cluster".to_owned(), birth.context_secret.to_vec()));
-        Self::new(keys.chain(birth), password)
+        // The word before the credential, such as `Bearer`, is no secret.
+        let of_sources = state
+            .sections
+            .sources
+            .values()
+            .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
+        let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
+        Self::new(
+            keys.chain(birth),
+            password.map(|password| ("the password for the mail relay", password)).into_iter().chain(of_sources),
+        )
     }
 
-    fn new(secrets: impl Iterator<Item = (String, Vec<u8>)>, password: Option<&str>) -> Self {
+    fn new<'p>(
+        secrets: impl Iterator<Item = (String, Vec<u8>)>,
+        passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
+    ) -> Self {
         let (mut forms, mut of) = (Vec::new(), Vec::new());
         for (name, secret) in secrets {
             for piece in secret.chunks_exact(PIECE_BYTES) {
@@ -52,10 +65,10 @@ impl Secrets {
             }
         }
         // Whole, and only a long one: a password may be made of words that every bundle has.
-        if let Some(password) = password.filter(|password| password.len() >= PIECE_BYTES) {
+        for (name, password) in passwords.into_iter().filter(|(_, password)| password.len() >= PIECE_BYTES) {
             forms.extend(forms_of(password.as_bytes()));
             forms.push(utf8_percent_encode(password, URL_ESCAPED).to_string().into_bytes());
-            of.resize(forms.len(), "the password for the mail relay".to_owned());
+            of.resize(forms.len(), name.to_owned());
         }
         Self { forms: AhoCorasick::new(forms).ok(), of }
     }
@@ -126,6 +139,10 @@ fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
 mod tests {
     use super::{Secrets, mask_tokens, private};
     use ringfort_base::codec;
+    use ringfort_proto::control::State;
+    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::sources::definition::Document;
+    use ringfort_proto::sources::state::Source;
 
     #[test]
     fn a_secret_is_found_in_every_form_and_place_and_nothing_else_is() {
@@ -147,6 +164,21 @@ mod tests {
             }
         }
         assert_eq!(secrets.find(b"no secret"), None);
+    }
+
+    #[test]
+    fn the_secret_of_a_source_is_found_without_its_scheme() {
+        let document =
+            Document { from: "http://localhost/a".to_owned(), bucket: "b".to_owned(), ..Document::default() };
+        let secret = Some(Secret::new("Basic dXNlcjpwYXNzd29yZA==".to_owned()));
+        let mut state = State::default();
+        state
+            .sections
+            .sources
+            .insert("s".to_owned(), Source { secret, ..Source::new(document.parse().unwrap()) }.into());
+        let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, None);
+        assert_eq!(secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(), Some("the secret of a source"));
+        assert_eq!(secrets.find(b"Basic"), None);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use ringfort_base::{codec, compressed};
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
@@ -58,6 +59,9 @@ pub struct Access {
     pub layout_commit: LayoutCommit,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tasks: BTreeMap<String, SavedTask>,
+    /// Without their secrets. Their tasks are not among `tasks`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sources: BTreeMap<String, sources::definition::Document>,
 }
 
 /// A task without its ledger.

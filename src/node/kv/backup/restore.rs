@@ -24,6 +24,8 @@ use ringfort_base::time;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::sources::definition::Document;
+use ringfort_proto::sources::state::{Put, SourceCommand};
 
 /// What is wanted of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -191,6 +193,7 @@ impl Restore {
         let names = heads.iter().map(|head| head.name.clone()).collect();
         let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
         let tasks = std::mem::take(&mut contents.access.tasks);
+        let sources = std::mem::take(&mut contents.access.sources);
         // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
         // buckets that are half full.
         let mut access = is_whole.then_some(contents.access);
@@ -219,7 +222,12 @@ impl Restore {
                 report.kept.push(format!("task {name}"));
             }
             backups.control.recheck(&caller)?;
-            backups.tasks.restore(&caller, &name, &task).await?;
+            if backups.control.state().source(&name).is_err() {
+                backups.tasks.restore(&caller, &name, &task).await?;
+            }
+        }
+        for (name, source) in if is_whole { sources } else { Default::default() } {
+            backups.restore_source(&caller, name, &source, &mut report).await?;
         }
         claim.open(&buckets).await?;
         Ok(report)
@@ -262,6 +270,24 @@ impl Backups {
         let (file, kept) = read.await?;
         report.kept.extend(kept);
         Ok(file)
+    }
+
+    /// It comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    async fn restore_source(
+        &self,
+        caller: &Caller,
+        name: String,
+        saved: &Document,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        self.control.recheck(caller)?;
+        if self.control.state().tasks.all.contains_key(&name) {
+            report.kept.push(format!("source {name}"));
+            return Ok(());
+        }
+        let (definition, task) = (saved.parse()?, saved.task(&name)?);
+        let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
+        self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
     }
 
     /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.

@@ -1,6 +1,6 @@
 //! Writes one row of an import or a restore. The importing thread starts many rows, and waits for each of them later.
 
-use std::sync::Arc;
+use std::cell::Cell;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -30,16 +30,37 @@ const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
 
+/// What a row did to its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Unchanged,
+    Added,
+    Changed,
+}
+
+impl Effect {
+    fn of_writing_over(old: Option<&Object>) -> Self {
+        if old.is_some_and(|old| old.live(time::wall_ms()).next().is_some()) { Self::Changed } else { Self::Added }
+    }
+}
+
+/// Whether a row has to be written.
+#[derive(Clone, Copy)]
+enum Need {
+    Known(Effect),
+    AskOwners(ExistingRow),
+}
+
 /// A row on its way to the disks.
 pub(crate) enum RowWrite {
-    /// Nothing to wait for; whether something was written.
-    Stored(bool),
+    /// Nothing to wait for.
+    Stored(Effect),
     /// This node was the only owner in that epoch.
-    Alone { stored: bool, pending: Pending, epoch: u64, wanted: WriteRequest },
+    Alone { effect: Effect, pending: Pending, epoch: u64, wanted: WriteRequest },
     /// It is in a batch for the other owners.
-    Batched { pending: PendingWrite, wanted: WriteRequest },
+    Batched { effect: Effect, pending: PendingWrite, wanted: WriteRequest },
     /// A task reads, forwards or repeats it.
-    InTask(oneshot::Receiver<Result<bool, NodeError>>),
+    InTask(oneshot::Receiver<Result<Effect, NodeError>>),
 }
 
 impl RowWrite {
@@ -53,24 +74,24 @@ impl RowWrite {
 
     /// Waits for its batch, and starts another try where that failed. Blocks.
     pub(crate) fn after_first_try(self, kv: &Keys) -> Result<Self, NodeError> {
-        let Self::Batched { pending, wanted } = self else { return Ok(self) };
+        let Self::Batched { effect, pending, wanted } = self else { return Ok(self) };
         match pending.blocking_recv().unwrap_or(Err(NodeError::Unknown)) {
-            Err(error) if is_transient(&error) => Ok(kv.write_row_in_task(wanted, None)),
-            written => written.map(|_done| Self::Stored(true)),
+            Err(error) if is_transient(&error) => Ok(kv.write_row_in_task(wanted, Need::Known(effect))),
+            written => written.map(|_done| Self::Stored(effect)),
         }
     }
 
-    /// Returns when it is on enough disks, with whether something was written. Blocks.
-    pub(crate) fn durable_blocking(self, kv: &Keys) -> Result<bool, NodeError> {
+    /// Returns when it is on enough disks. Blocks.
+    pub(crate) fn durable_blocking(self, kv: &Keys) -> Result<Effect, NodeError> {
         match self {
-            Self::Stored(stored) => Ok(stored),
-            Self::Alone { stored, pending, epoch, wanted } => {
+            Self::Stored(effect) => Ok(effect),
+            Self::Alone { effect, pending, epoch, wanted } => {
                 pending.durable_blocking()?;
                 // Nodes that became owners before it was durable need it too.
                 if kv.view().assignment(wanted.place.partition()).epoch != epoch {
-                    kv.write_row_in_task(wanted, None).durable_blocking(kv)?;
+                    kv.write_row_in_task(wanted, Need::Known(effect)).durable_blocking(kv)?;
                 }
-                Ok(stored)
+                Ok(effect)
             }
             Self::Batched { .. } => self.after_first_try(kv)?.durable_blocking(kv),
             Self::InTask(told) => told.blocking_recv().unwrap_or(Err(NodeError::Unknown)),
@@ -119,54 +140,63 @@ impl Keys {
             return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
         }
         let now_ms = time::wall_ms();
-        let is_there = |old: &Object| is_there(old, &update.action, existing, now_ms);
+        let written = Cell::new(Effect::Added);
+        let is_there = |old: &Object| {
+            written.set(Effect::of_writing_over(Some(old)));
+            is_there(old, &update.action, existing, now_ms)
+        };
         let Minted { version, pending } = self.mint(&place, &update, Rule::Unless(&is_there))?;
-        let stored = version.is_some_and(|version| !version.is_repeat);
+        let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
         let (epoch, wanted) = (assignment.epoch, WriteRequest::new(place, update, None));
-        Ok(pending.map_or(RowWrite::Stored(stored), |pending| RowWrite::Alone { stored, pending, epoch, wanted }))
+        Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))
     }
 
     /// The same over several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A row that replaces and differs here is written whatever others hold; they need not be asked.
-        let is_there = |here: Arc<Object>| is_there(&here, &wanted.update.action, existing, time::wall_ms());
-        let differs = existing == ExistingRow::Replace
-            && self.owns(&wanted.place)
-            && self.0.store.newest(&wanted.place).is_ok_and(|here| !here.is_some_and(is_there));
+        let is_there = |here: &Object| is_there(here, &wanted.update.action, existing, time::wall_ms());
+        let here =
+            (existing == ExistingRow::Replace && self.owns(&wanted.place)).then(|| self.0.store.newest(&wanted.place));
+        let differs = here.and_then(Result::ok).filter(|here| !here.as_deref().is_some_and(is_there));
+        let known = differs.map(|here| Effect::of_writing_over(here.as_deref()));
         // In a bucket of siblings a write first reads what it replaces.
-        if differs
+        if let Some(effect) = known
             && wanted.update.kind == Kind::Lww
             && self.0.cluster.is_serving()
             && let Ok(pending) = self.start_write(wanted.clone())
         {
-            return RowWrite::Batched { pending, wanted };
+            return RowWrite::Batched { effect, pending, wanted };
         }
-        self.write_row_in_task(wanted, (!differs).then_some(existing))
+        self.write_row_in_task(wanted, known.map_or(Need::AskOwners(existing), Need::Known))
     }
 
-    /// With `unless`, it first asks the owners whether the row is there.
-    fn write_row_in_task(&self, wanted: WriteRequest, unless: Option<ExistingRow>) -> RowWrite {
+    fn write_row_in_task(&self, wanted: WriteRequest, need: Need) -> RowWrite {
         let (kv, (tell, told)) = (self.clone(), oneshot::channel());
         worker::spawn("row of an import", async move {
-            let _nobody_waits = tell.send(kv.write_row(&wanted, unless).await);
+            let _nobody_waits = tell.send(kv.write_row(&wanted, need).await);
         });
         RowWrite::InTask(told)
     }
 
-    async fn write_row(&self, wanted: &WriteRequest, unless: Option<ExistingRow>) -> Result<bool, NodeError> {
-        if let Some(existing) = unless {
-            let there = self.read_object(&wanted.place, Level::default(), wanted.deadline_ms).await?;
-            if there.is_some_and(|there| is_there(&there, &wanted.update.action, existing, time::wall_ms())) {
-                return Ok(false);
+    async fn write_row(&self, wanted: &WriteRequest, need: Need) -> Result<Effect, NodeError> {
+        let effect = match need {
+            Need::Known(effect) => effect,
+            Need::AskOwners(existing) => {
+                let there = self.read_object(&wanted.place, Level::default(), wanted.deadline_ms).await?;
+                if there.as_ref().is_some_and(|there| is_there(there, &wanted.update.action, existing, time::wall_ms()))
+                {
+                    return Ok(Effect::Unchanged);
+                }
+                Effect::of_writing_over(there.as_deref())
             }
-        }
+        };
         // The time counts from here, as the importer may come late to a row that failed. The operation stays the same.
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
         let update = Update { op_until_ms: Some(until_ms), ..wanted.update.clone() };
         loop {
             match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), update.clone(), None)).await {
                 Err(error) if is_transient(&error) && now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
-                written => return written.map(|_done| true),
+                written => return written.map(|_done| effect),
             }
         }
     }

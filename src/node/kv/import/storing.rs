@@ -7,9 +7,10 @@ use tokio::sync::mpsc;
 
 use crate::error::NodeError;
 use crate::kv::Keys;
-use crate::kv::import::row_write::{ExistingRow, RowWrite};
+use crate::kv::import::row_write::{Effect, ExistingRow, RowWrite};
 use crate::kv::import::rows::Entry;
 use crate::kv::import::{ImportProgress, ImportReport, RowError};
+use crate::tasks::lease::LeaseWatch;
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
@@ -68,6 +69,7 @@ pub(crate) struct Storing {
     weight: usize,
     report: ImportReport,
     progress: Progress,
+    lease: Option<LeaseWatch>,
 }
 
 impl Storing {
@@ -78,7 +80,12 @@ impl Storing {
         report: ImportReport,
         progress: Progress,
     ) -> Self {
-        Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress }
+        Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress, lease: None }
+    }
+
+    /// Writes only while the lease of a task lasts.
+    pub(crate) fn under(self, lease: Option<LeaseWatch>) -> Self {
+        Self { lease, ..self }
     }
 
     /// Waits for the last of them.
@@ -133,17 +140,20 @@ impl Storing {
         if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged {
             return Ok(());
         }
-        let (stored, unchanged) = (self.report.stored, self.report.unchanged);
+        let ImportReport { stored, changed, unchanged, .. } = self.report;
         for value in values {
             self.store(line, &key, value, ExistingRow::Beside)?;
             self.wait_until(0)?;
         }
         // It is one row.
-        (self.report.stored, self.report.unchanged) = (stored, unchanged);
+        (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
         Ok(())
     }
 
     fn count(&mut self) -> Result<(), NodeError> {
+        if let Some(lease) = &mut self.lease {
+            lease.check_blocking()?;
+        }
         self.report.rows += 1;
         self.progress.step(self.in_flight.len())
     }
@@ -188,10 +198,14 @@ impl Storing {
             .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.kv))))
     }
 
-    fn ended(&mut self, line: u64, stored: Result<bool, NodeError>) -> Result<(), NodeError> {
+    fn ended(&mut self, line: u64, stored: Result<Effect, NodeError>) -> Result<(), NodeError> {
         match stored {
-            Ok(true) => self.report.stored += 1,
-            Ok(false) => self.report.unchanged += 1,
+            Ok(Effect::Added) => self.report.stored += 1,
+            Ok(Effect::Changed) => {
+                self.report.stored += 1;
+                self.report.changed += 1;
+            }
+            Ok(Effect::Unchanged) => self.report.unchanged += 1,
             Err(corrupt @ NodeError::Corrupt { .. }) => {
                 self.report.rejected += 1;
                 self.list(RowError { line, column: 1, reason: corrupt.to_string() }, String::new())?;

@@ -78,6 +78,8 @@ pub enum Code {
     CertificateEnds,
     /// A node could not make its backup.
     BackupFailed,
+    /// A source cannot import its file.
+    SourceFailed,
     /// A new release failed on a node.
     UpdateFailed,
     /// Lines of the log were dropped.
@@ -85,7 +87,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 38] = [
+pub const CODES: [Code; 39] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -122,6 +124,7 @@ pub const CODES: [Code; 38] = [
     Code::ProgramReplaced,
     Code::CertificateEnds,
     Code::BackupFailed,
+    Code::SourceFailed,
     Code::UpdateFailed,
     Code::LogDropped,
 ];
@@ -315,6 +318,7 @@ impl Code {
             }
             Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
             // Counted now and then: a storm is over when there was none for a minute.

@@ -1,0 +1,211 @@
+//! `ringfort source`.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::tasks::{cell, print_table, read, text};
+use crate::{output, secret};
+use ringfort_base::exit::Exit;
+use ringfort_node::sources::view::{SourceRunView, SourceView};
+use ringfort_proto::sources::state::Counts;
+
+#[derive(Subcommand, Debug)]
+pub enum SourceCommand {
+    /// List all sources, with their last run
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Make a source and run it, or replace its definition
+    Create(Box<CreateArguments>),
+    /// Show one source with its last runs
+    Show(Named),
+    /// Import now, even if the file is unchanged
+    Run(Named),
+    /// Start no further runs
+    Pause(Named),
+    /// End a pause
+    Resume(Named),
+    /// Let a mirror follow the file that it holds back
+    Approve {
+        #[command(flatten)]
+        source: Named,
+        /// Only if the file has this SHA-256 [default: the file that is held now]
+        #[arg(long, value_name = "HASH")]
+        sha256: Option<String>,
+    },
+    /// Remove a source; its bucket stays
+    #[command(visible_alias = "remove")]
+    Rm(Named),
+}
+
+#[derive(Args, Debug)]
+pub struct Named {
+    /// The name of the source
+    name: String,
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("schedule").required(true).args(["cron", "every"])))]
+pub struct CreateArguments {
+    #[command(flatten)]
+    source: Named,
+    /// A URL, or a file in the server's import_dir
+    #[arg(long, value_name = "URL|FILE")]
+    from: String,
+    /// The bucket; the first run makes it
+    #[arg(long)]
+    bucket: String,
+    /// The column or field that is the key [default: the first column]
+    #[arg(long, value_name = "FIELD")]
+    key: Option<String>,
+    /// An interval, such as 10m; at least 10s
+    #[arg(long, value_name = "DURATION")]
+    every: Option<String>,
+    /// Minute, hour, day, month and weekday, such as "0 2 * * *"
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
+    /// The time zone of --cron, such as Europe/Stockholm [default: UTC]
+    #[arg(long)]
+    zone: Option<String>,
+    /// Also remove the rows that vanished from the file; nothing else may write the bucket
+    #[arg(long)]
+    mirror: bool,
+    /// The share of its rows that a mirror removes without an approval [default: 10]
+    #[arg(long, value_name = "PERCENT", requires = "mirror")]
+    max_removed: Option<u32>,
+    /// A file with the token, or the whole Authorization value, in its first line [default: keep the stored one]
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Remove the stored secret
+    #[arg(long, conflicts_with = "secret_file")]
+    no_secret: bool,
+    /// How rows are written [default: by the file's name or content]
+    #[arg(long, value_parser = ["csv", "ndjson"])]
+    format: Option<String>,
+    /// The encoding, such as windows-1252 [default: UTF-8]
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<String>,
+    /// One character, or `tab` [default: found in the file]
+    #[arg(long, value_name = "CHARACTER")]
+    separator: Option<String>,
+    /// The sheet of a workbook [default: the first with data]
+    #[arg(long, value_name = "NAME")]
+    sheet: Option<String>,
+    /// The number of lines above the header
+    #[arg(long, value_name = "COUNT")]
+    skip_lines: Option<u32>,
+}
+
+impl Named {
+    fn path(&self, rest: &str) -> String {
+        format!("/v1/sources/{}{rest}", escape(self.name.as_bytes()))
+    }
+}
+
+impl CreateArguments {
+    fn document(&self) -> Result<Value, Failure> {
+        self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
+        let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
+        Ok(json!({
+            "from": self.from, "bucket": self.bucket, "key": self.key,
+            "every": self.every, "cron": self.cron, "zone": self.zone,
+            "mode": if self.mirror { "mirror" } else { "add" }, "max_removed": self.max_removed,
+            "secret": secret.as_ref().map(|secret| secret.reveal().as_str()).or(self.no_secret.then_some("")),
+            "format": self.format, "encoding": self.encoding, "separator": self.separator,
+            "sheet": self.sheet, "skip_lines": self.skip_lines,
+        }))
+    }
+}
+
+/// Runs `ringfort source`.
+///
+/// # Errors
+/// Of the node or the way to it.
+pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
+    let answer = match command {
+        SourceCommand::Ls => client.ask(Method::GET, "/v1/sources").await?,
+        SourceCommand::Create(create) => client.tell(Method::PUT, &create.source.path(""), &create.document()?).await?,
+        SourceCommand::Show(source) => client.ask(Method::GET, &source.path("")).await?,
+        SourceCommand::Run(source) => client.ask(Method::POST, &source.path("/run")).await?,
+        SourceCommand::Pause(source) => client.ask(Method::POST, &source.path("/pause")).await?,
+        SourceCommand::Resume(source) => client.ask(Method::POST, &source.path("/resume")).await?,
+        SourceCommand::Approve { source, sha256 } => {
+            let view: SourceView = read(Some(&client.ask(Method::GET, &source.path("")).await?))?;
+            let none =
+                || Failure::new(Exit::BadData, format!("source {} holds no file back; nothing was changed", view.name));
+            let sha256 = sha256.as_ref().or(view.held.as_ref()).ok_or_else(none)?;
+            client.tell(Method::POST, &source.path("/approve"), &json!({ "sha256": sha256 })).await?
+        }
+        SourceCommand::Rm(source) => {
+            client.ask(Method::DELETE, &source.path("")).await?;
+            output::note(format_args!("source {} is removed; its bucket stays", source.name));
+            return Ok(());
+        }
+    };
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    if matches!(command, SourceCommand::Ls) { print_sources(&answer) } else { print_source(&answer) }
+}
+
+fn print_sources(answer: &Value) -> Done {
+    let row = |it: SourceView| {
+        let (last, mode) = (it.runs.first(), it.definition.mode.unwrap_or_default().name().to_owned());
+        let result = last.map(|run| run.failure.clone().unwrap_or_else(|| run.counts.to_string()));
+        [
+            it.name,
+            it.definition.bucket,
+            mode,
+            it.schedule,
+            it.state,
+            text(last.map(|run| &run.tick)),
+            text(it.failure.or(result)),
+        ]
+    };
+    let head = ["NAME", "BUCKET", "MODE", "SCHEDULE", "STATE", "LAST", "RESULT"];
+    print_table(answer.get("sources"), head, row, "there are no sources; `ringfort source create` makes one")
+}
+
+fn print_source(answer: &Value) -> Done {
+    let source: SourceView = read(Some(answer))?;
+    let mut lines = vec![("name", source.name.clone())];
+    for field in
+        ["from", "bucket", "key", "mode", "max_removed", "format", "encoding", "separator", "sheet", "skip_lines"]
+    {
+        let applies = field != "max_removed" || answer.pointer("/definition/mode") == Some(&json!("mirror"));
+        let value = answer.pointer(&format!("/definition/{field}")).filter(|value| applies && !value.is_null());
+        lines.extend(value.map(|value| (field, value.as_str().map_or_else(|| value.to_string(), str::to_owned))));
+    }
+    let on = text(source.running_on.map(|node| format!(" on {node}")));
+    let then = if source.paused && source.state != "paused" { ", then paused" } else { "" };
+    lines.extend([
+        ("secret", text(source.has_secret.then_some("stored"))),
+        ("schedule", source.schedule),
+        ("state", format!("{}{on}{then}", source.state)),
+        ("next", text(source.next)),
+        ("failure", text(source.failure)),
+        ("held", text(source.held.map(|hash| format!("{hash}; `ringfort source approve {}` accepts it", source.name)))),
+    ]);
+    lines.retain(|(_, value)| !value.is_empty());
+    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
+    output::line("");
+    let row = |it: SourceRunView| {
+        let Counts { added, changed, removed, unchanged, rejected } = it.counts;
+        let [added, changed, removed, unchanged, rejected] =
+            [added, changed, removed, unchanged, rejected].map(|count| count.to_string());
+        let (took, remarks) = (it.took(), it.remarks());
+        [it.tick, it.outcome, it.by, added, changed, removed, unchanged, rejected, took, remarks]
+    };
+    let head = ["TICK", "OUTCOME", "BY", "ADDED", "CHANGED", "REMOVED", "UNCHANGED", "REJECTED", "TOOK", "NOTE"];
+    print_table(
+        answer.get("runs"),
+        head,
+        row,
+        &format!("no run has ended yet; see `ringfort source show {}`", source.name),
+    )
+}

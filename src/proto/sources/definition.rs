@@ -1,0 +1,211 @@
+//! The definition of a source: as users write it, and as it is stored.
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::rejection::Reason;
+use crate::control::secret::Secret;
+use crate::control::{Refused, restore};
+use crate::kv::key::check_bucket_name;
+use crate::tasks::definition as task;
+use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
+
+/// Signed URLs are long.
+const FROM_BYTES_MAX: usize = 2048;
+/// Common servers refuse a longer header.
+const SECRET_BYTES_MAX: usize = 4096;
+const MAX_REMOVED_DEFAULT: u8 = 10;
+/// How long one try may take.
+const TRY_LIMIT: &str = "1h";
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// Stores the file's rows and leaves other keys alone.
+    #[default]
+    Add,
+    /// Also removes the keys that the file lacks.
+    Mirror,
+}
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FileFormat {
+    Csv,
+    Ndjson,
+}
+
+/// What a source imports. Its task holds the schedule.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// A URL, or a file below `import_dir`.
+    pub from: String,
+    pub bucket: String,
+    pub key: Option<String>,
+    pub mode: Mode,
+    pub format: Option<FileFormat>,
+    pub encoding: Option<String>,
+    pub separator: Option<u8>,
+    pub sheet: Option<String>,
+    pub skip_lines: Option<u32>,
+    /// The percentage of its rows that a mirror removes without an approval.
+    pub max_removed: u8,
+}
+
+/// A definition in JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Document {
+    pub from: String,
+    pub bucket: String,
+    pub key: Option<String>,
+    pub every: Option<String>,
+    pub cron: Option<String>,
+    pub zone: Option<String>,
+    pub mode: Option<Mode>,
+    pub format: Option<FileFormat>,
+    pub encoding: Option<String>,
+    pub separator: Option<String>,
+    pub sheet: Option<String>,
+    pub skip_lines: Option<u32>,
+    pub max_removed: Option<u32>,
+    /// None keeps the stored secret, and an empty one removes it.
+    #[serde(skip_serializing)]
+    pub secret: Option<Secret>,
+}
+
+/// Refuses a definition because of one field.
+#[must_use]
+pub fn invalid(field: &str, reason: impl std::fmt::Display) -> Refused {
+    Reason::Invalid.because(format!("{field}: {reason}"))
+}
+
+impl Mode {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Add => "add",
+            Self::Mirror => "mirror",
+        }
+    }
+}
+
+impl Document {
+    /// Checks the fields and fills in the defaults.
+    ///
+    /// # Errors
+    /// The refusal names the field.
+    pub fn parse(&self) -> Result<Definition, Refused> {
+        check_bucket_name(&self.bucket).map_err(|wrong| invalid("bucket", wrong))?;
+        if restore::is_marker(&self.bucket) {
+            return Err(invalid("bucket", "this name is reserved for restores"));
+        }
+        for (field, text) in [("key", &self.key), ("encoding", &self.encoding), ("sheet", &self.sheet)] {
+            if text.as_ref().is_some_and(|text| !(1..=TASK_TEXT_BYTES_MAX).contains(&text.len())) {
+                return Err(invalid(field, format!("must have 1 to {TASK_TEXT_BYTES_MAX} bytes")));
+            }
+        }
+        let percent = self.max_removed.map_or(Ok(MAX_REMOVED_DEFAULT), u8::try_from).ok().filter(|it| *it <= 100);
+        let definition = Definition {
+            from: self.from.clone(),
+            bucket: self.bucket.clone(),
+            key: self.key.clone(),
+            mode: self.mode.unwrap_or_default(),
+            format: self.format,
+            encoding: self.encoding.clone(),
+            separator: self.separator.as_deref().map(separator).transpose()?,
+            sheet: self.sheet.clone(),
+            skip_lines: self.skip_lines,
+            max_removed: percent.ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
+        };
+        definition.check_from()?;
+        let secret = self.secret.as_ref().map_or("", Secret::reveal);
+        if secret.len() > SECRET_BYTES_MAX || !secret.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
+            return Err(invalid("secret", format!("must be one line of at most {SECRET_BYTES_MAX} ASCII characters")));
+        }
+        if !secret.is_empty() && definition.origin().is_none() {
+            return Err(invalid("secret", "goes with a URL only"));
+        }
+        Ok(definition)
+    }
+
+    /// The task that runs the source `name`.
+    ///
+    /// # Errors
+    /// The schedule is missing or wrong.
+    pub fn task(&self, name: &str) -> Result<task::Definition, Refused> {
+        check_bucket_name(name)
+            .map_err(|_rule| invalid("name", "use a-z, 0-9, `.`, `_` and `-`, as in the name of a bucket"))?;
+        if self.every.is_some() == self.cron.is_some() {
+            return Err(invalid("schedule", "give exactly one of `every` and `cron`"));
+        }
+        let task = task::Document {
+            every: self.every.clone(),
+            cron: self.cron.clone(),
+            zone: self.zone.clone(),
+            call: Some(format!("source:{name}")),
+            limit: Some(TRY_LIMIT.to_owned()),
+            ..task::Document::default()
+        };
+        Ok(task.parse()?)
+    }
+}
+
+fn separator(text: &str) -> Result<u8, Refused> {
+    match text.as_bytes() {
+        b"tab" | b"\t" => Ok(b'\t'),
+        [one] if one.is_ascii_punctuation() && *one != b'"' => Ok(*one),
+        _ => Err(invalid("separator", "is one character such as `;`, or `tab`")),
+    }
+}
+
+impl Definition {
+    fn check_from(&self) -> Result<(), Refused> {
+        if !(1..=FROM_BYTES_MAX).contains(&self.from.len()) || self.from.contains(char::is_control) {
+            return Err(invalid("from", format!("give a URL or a file in one line of at most {FROM_BYTES_MAX} bytes")));
+        }
+        match self.origin() {
+            None if self.from.contains("://") => Err(invalid("from", "a URL begins with http:// or https://")),
+            None if self.from.split('/').any(|part| part == "..") => Err(invalid("from", "a path cannot contain `..`")),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The scheme, host and port of a URL; none for a file.
+    #[must_use]
+    pub fn origin(&self) -> Option<&str> {
+        let rest = self.from.strip_prefix("http://").or_else(|| self.from.strip_prefix("https://"))?;
+        let path = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
+        self.from.get(..self.from.len() - path)
+    }
+
+    /// `from` without a URL's query, which may hold a secret.
+    #[must_use]
+    pub fn public_from(&self) -> &str {
+        self.origin().and_then(|_| self.from.split(['?', '#']).next()).unwrap_or(&self.from)
+    }
+
+    /// Reverses [`Document::parse`] and [`Document::task`].
+    #[must_use]
+    pub fn document(&self, task: &task::Definition) -> Document {
+        let task::Document { every, cron, zone, .. } = task.document();
+        let separator = |byte| if byte == b'\t' { "tab".to_owned() } else { char::from(byte).to_string() };
+        Document {
+            from: self.from.clone(),
+            bucket: self.bucket.clone(),
+            key: self.key.clone(),
+            every,
+            cron,
+            zone,
+            mode: Some(self.mode),
+            format: self.format,
+            encoding: self.encoding.clone(),
+            separator: self.separator.map(separator),
+            sheet: self.sheet.clone(),
+            skip_lines: self.skip_lines,
+            max_removed: Some(self.max_removed.into()),
+            secret: None,
+        }
+    }
+}

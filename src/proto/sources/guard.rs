@@ -1,0 +1,98 @@
+//! What can go wrong in a run, and the rules that keep a mirror from following a broken file.
+
+use serde::{Deserialize, Serialize};
+
+use crate::tasks::ledger::Outcome;
+
+/// A file that lacks more than this percentage of the bucket is probably another file, so none of it is stored.
+const WRONG_FILE_PERCENT: u8 = 50;
+
+/// Why a run did not succeed. Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Trouble {
+    Unreachable,
+    NotReady,
+    Denied,
+    TooLarge,
+    NoLength,
+    CutOff,
+    WebPage,
+    Unreadable,
+    Interrupted,
+    Empty,
+    LastLineCut,
+    MostRowsGone,
+    RejectedRows,
+    TooManyGone,
+}
+
+impl Trouble {
+    /// For alarms, ledgers and bundles, so it quotes nothing of the file.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Unreachable => "the file cannot be reached",
+            Self::NotReady => "the cluster cannot take the import now",
+            Self::Denied => "the server refuses or redirects the request",
+            Self::TooLarge => "the file is larger than 1 GiB",
+            Self::NoLength => "the server sends no length, so a mirror cannot tell a whole file from a cut-off one",
+            Self::CutOff => "the download broke off, so nothing was stored",
+            Self::WebPage => "a web page came in place of the file, so nothing was stored",
+            Self::Unreadable => "the file cannot be imported, so nothing was stored",
+            Self::Interrupted => "the import stopped before its end",
+            Self::Empty => "the file has no rows, so nothing was stored or removed",
+            Self::LastLineCut => "the file no longer ends in a newline and may be cut off, so nothing was stored",
+            Self::MostRowsGone => "the file lacks most rows of the bucket, so nothing was stored or removed",
+            Self::RejectedRows => "the file has rejected rows, so nothing was removed",
+            Self::TooManyGone => "more rows vanished than `max_removed` allows, so nothing was removed",
+        }
+    }
+
+    /// A miss changed nothing and costs no try, so the next machine takes the run at once.
+    #[must_use]
+    pub fn outcome(self) -> Outcome {
+        if matches!(self, Self::Unreachable | Self::NotReady) { Outcome::Missed } else { Outcome::Failed }
+    }
+
+    /// Whether another try of the same run may end better.
+    #[must_use]
+    pub fn may_pass(self) -> bool {
+        matches!(self, Self::Unreachable | Self::NotReady | Self::CutOff | Self::Interrupted)
+    }
+
+    /// Whether the file's rows are stored all the same.
+    #[must_use]
+    pub fn stores_rows(self) -> bool {
+        matches!(self, Self::RejectedRows | Self::TooManyGone)
+    }
+}
+
+/// A file beside the bucket that mirrors it, before anything is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Comparison {
+    /// Rows of the file, and how many of them cannot be stored.
+    pub rows: u64,
+    pub rejected: u64,
+    /// Keys of the bucket, and how many of them the file lacks.
+    pub keys: u64,
+    pub vanished: u64,
+    /// The last file ended in a newline, and this one does not.
+    pub lost_newline: bool,
+}
+
+impl Comparison {
+    /// Why the mirror needs an approval before it follows this file.
+    #[must_use]
+    pub fn objection(&self, max_removed: u8) -> Option<Trouble> {
+        // One row always may go, or a small bucket could never lose any.
+        let exceeds = |percent: u8| self.vanished > 1 && self.vanished * 100 > self.keys * u64::from(percent);
+        let rules = [
+            (self.rows == 0, Trouble::Empty),
+            (self.lost_newline, Trouble::LastLineCut),
+            (exceeds(max_removed.max(WRONG_FILE_PERCENT)), Trouble::MostRowsGone),
+            (self.rejected > 0, Trouble::RejectedRows),
+            (exceeds(max_removed), Trouble::TooManyGone),
+        ];
+        rules.into_iter().find_map(|(applies, trouble)| applies.then_some(trouble))
+    }
+}
