@@ -34,7 +34,7 @@
 
   const wake = (root) => {
     times(root);
-    each(root, "[data-opens], [data-copies]", (button) => { button.hidden = false; });
+    each(root, "[data-opens], [data-copies], [data-follows]", (button) => { button.hidden = false; });
     // One stop for the keyboard on the ring; arrows go on from there.
     each(root, ".wedges", (wedges) => {
       const stop = wedges.querySelector("[aria-current]") || wedges.firstElementChild;
@@ -244,6 +244,27 @@
     $("pause").setAttribute("aria-pressed", String(state.paused));
     look();
   });
+  // The list of keys is drawn again after a change: one request at a time, with a pause between two.
+  const follow = { stream: null, isDue: false, isDrawing: false };
+  const redraw = async () => {
+    follow.isDue = true;
+    if (follow.isDrawing) return;
+    follow.isDrawing = true;
+    while (follow.isDue && follow.stream) {
+      follow.isDue = false;
+      await htmx.ajax("GET", location.href, { source: "#keys", target: "#keys", select: "#keys", swap: "outerHTML" }).catch(() => {});
+      await new Promise((go) => setTimeout(go, 500));
+    }
+    follow.isDrawing = false;
+  };
+  const followKeys = (wanted) => {
+    follow.stream?.close();
+    follow.stream = wanted ? new Stream($("follow").dataset.follows + location.search) : null;
+    for (const name of ["change", "reset"]) follow.stream?.addEventListener(name, redraw);
+    $("follow").setAttribute("aria-pressed", String(wanted));
+  };
+  document.addEventListener("click", (event) => { if (event.target.closest("#follow")) followKeys(!follow.stream); });
+  document.addEventListener("htmx:pushedIntoHistory", () => { if (follow.stream) followKeys(true); });
   // What is open stays open and what has the focus keeps it when a piece of the page is replaced under it.
   const kept = new Map();
   document.addEventListener("htmx:sseBeforeMessage", (event) => {

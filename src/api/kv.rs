@@ -9,6 +9,7 @@ use axum::routing;
 use futures_util::FutureExt;
 use serde_json::json;
 
+use crate::changes;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
@@ -16,6 +17,7 @@ use crate::schema;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_base::{codec, time};
+use ringfort_http::long_poll;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -35,6 +37,8 @@ use ringfort_proto::kv::rows::Way;
 
 /// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
+
+const WRITE_PARAMETERS: [&str; 2] = ["w", "ttl"];
 
 /// A value's path, as axum matches it.
 const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
@@ -110,7 +114,7 @@ pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key
 /// `GET`, `HEAD`.
 pub async fn read(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
-    let query = Query::parse(request.uri(), &["r", "consistency", "sibling"])?;
+    let query = Query::parse(request.uri(), &["r", "consistency", "sibling", "wait"])?;
     let consistency = match query.text("consistency")? {
         None | Some("quorum") => Consistency::Quorum,
         Some("all") => Consistency::All,
@@ -118,6 +122,20 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some(_) => return Err(Problem::bad_request("bad_parameter", "consistency is local, quorum or all")),
     };
     let options = ReadOptions { r: query.number("r")?, consistency };
+    if let Some(wait) = long_poll::wanted(&query, request.headers())? {
+        let is_plain = options == ReadOptions::default() && query.bytes("sibling").is_none();
+        let (head, is_required) = (request.headers().clone(), query.bytes("wait").is_some());
+        let caller = request.extensions().get::<Caller>().cloned();
+        match caller.filter(|_| is_plain) {
+            Some(caller) => {
+                return Box::pin(changes::poll(node, caller, (bucket, key), head, (wait, is_required))).await;
+            }
+            None if is_required => {
+                return Err(Problem::bad_request("bad_parameter", "`wait` goes with no other parameter"));
+            }
+            None => {}
+        }
+    }
     let found = node.keys().get(&bucket, &key, options).await?;
     let Some(value) = found else { return Err(absent()) };
     let mut response = match query.number::<usize>("sibling")? {
@@ -250,7 +268,7 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options = options(&parts.uri, &parts.headers, parts.extensions.get())?;
+    let options = options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let content_type = content_type(&parts.headers)?;
     if parts.headers.contains_key(header::CONTENT_RANGE) {
         let detail = "a value is written whole: send all of it, without Content-Range; nothing was changed";
@@ -285,12 +303,12 @@ async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -
 /// `DELETE`.
 pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
-    let options = options(request.uri(), request.headers(), request.extensions().get())?;
+    let options =
+        options(&Query::parse(request.uri(), &WRITE_PARAMETERS)?, request.headers(), request.extensions().get())?;
     Ok(Json(node.keys().put(&bucket, key, Action::Delete, options).await?))
 }
 
-fn options(uri: &Uri, headers: &HeaderMap, caller: Option<&Caller>) -> Result<WriteOptions, Problem> {
-    let query = Query::parse(uri, &["w", "ttl"])?;
+pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller>) -> Result<WriteOptions, Problem> {
     let if_none_match = text(headers, &header::IF_NONE_MATCH)?;
     if if_none_match.is_some_and(|value| value.trim() != "*") {
         return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
@@ -309,7 +327,8 @@ fn options(uri: &Uri, headers: &HeaderMap, caller: Option<&Caller>) -> Result<Wr
 
 /// Reads what a request says beside its key and body, without a node.
 pub fn read_request(uri: &Uri, headers: &HeaderMap) {
-    let _options = options(uri, headers, Some(&Caller::anonymous(None)));
+    let _options =
+        Query::parse(uri, &WRITE_PARAMETERS).and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
     let _known = etag::is_known(headers, b"\"\"");
     if let Ok(content_type) = content_type(headers) {
         let _served = (is_executable(&content_type), header_value(&content_type));
@@ -334,7 +353,7 @@ pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Opti
 }
 
 /// The type of a value and how its bytes are coded, as they are stored.
-fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
+pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let content_type = text(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     check_content_type(content_type).map_err(NodeError::from)?;
     let coding = text(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
@@ -388,6 +407,12 @@ fn describe_read() -> Described {
             json!({ "type": "integer", "minimum": 0 }),
             0,
         ),
+        describe::query(
+            "wait",
+            "Wait up to 5m for another value than that of `If-None-Match`; without it, for any value",
+            schema::of("duration"),
+            "1s",
+        ),
         describe::header(
             "If-None-Match",
             "ETags: 304 where one still fits",
@@ -401,6 +426,7 @@ fn describe_read() -> Described {
         (304, "The value is still the one with this ETag", Content::Nothing),
         (400, "The key or a parameter is not one", Content::Problem),
         (404, "There is no such bucket or value", Content::Problem),
+        (409, "With `wait`: an update is not finished, or too many buckets are watched", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (422, "A parameter is out of range", Content::Problem),
         (500, "What is stored for this key is damaged", Content::Problem),
@@ -408,7 +434,7 @@ fn describe_read() -> Described {
     Described { parameters, body: None, responses }
 }
 
-fn describe_write() -> Described {
+pub(crate) fn describe_write() -> Described {
     let value = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
     let body = describe::body(false, &[("application/octet-stream", value, json!("hello"))]);
     Described { parameters: write_parameters(), body, responses: written() }

@@ -5,8 +5,10 @@ use std::sync::LazyLock;
 use axum::{Json, routing};
 use serde_json::Value;
 
+use crate::changes;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::topics;
 use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
     rescue, ring, shared, sources, status, tasks, timeline, transfer, update,
@@ -25,6 +27,8 @@ static FILES: &[&Routes] = &[
     &backup::ROUTES,
     &bucket::ROUTES,
     &bundle::ROUTES,
+    &changes::ROUTES,
+    &topics::ROUTES,
     &cluster::ROUTES,
     &config::ROUTES,
     &crashes::ROUTES,

@@ -1,6 +1,7 @@
 //! Runs every command but `run`, which starts a node.
 
 use crate::documents;
+use crate::watch;
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -40,6 +41,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
         Command::Members(options) => cluster::members(&client()?, options, as_json).await,
         Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
+        Command::Watch(options) => watch::watch(client()?, options, as_json).await,
         Command::Events(options) => events::events(&client()?, options, as_json).await,
         Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
         Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,

@@ -40,6 +40,22 @@ pub enum KvCommand {
         #[arg(long)]
         blind: bool,
     },
+    /// Store a value under a new key that sorts by time, and print the key
+    Append {
+        /// The bucket
+        bucket: String,
+        /// The value; read from standard input where it is missing or `-`
+        value: Option<String>,
+        /// What the key begins with: the topic
+        #[arg(long, default_value = "")]
+        prefix: String,
+        /// Its type
+        #[arg(long, default_value = "application/octet-stream")]
+        content_type: String,
+        /// Time to live, such as 1h
+        #[arg(long)]
+        ttl: Option<String>,
+    },
     /// Delete a value
     Rm {
         /// The bucket
@@ -68,11 +84,20 @@ fn path(bucket: &str, key: &str) -> String {
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
     match command {
         KvCommand::Get { bucket, key } => get(client, bucket, key).await,
+        KvCommand::Append { bucket, value, prefix, content_type, ttl } => {
+            let ttl = ttl.as_ref().map(|ttl| format!("&ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
+            let path = format!("/v1/kv/{}?prefix={}{ttl}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
+            let (headers, value) = ([("content-type", content_type.as_str())], given(value.as_deref())?);
+            let receipt = client.send(Method::POST, &path, &headers, full(value)).await?.json().await?;
+            if as_json {
+                output::json(&receipt);
+            } else {
+                output::line(receipt.get("key").and_then(Value::as_str).unwrap_or_default());
+            }
+            Ok(())
+        }
         KvCommand::Put { bucket, key, value, content_type, ttl, blind } => {
-            let value = match value.as_deref() {
-                None | Some("-") => read_stdin()?,
-                Some(text) => text.as_bytes().to_vec(),
-            };
+            let value = given(value.as_deref())?;
             let ttl = ttl.as_ref().map(|ttl| format!("?ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
             let mut headers = vec![("content-type", content_type.as_str())];
             headers.extend(blind.then_some(("ringfort-context", "none")));
@@ -94,6 +119,10 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     std::io::stdin().read_to_end(&mut value).map_err(|error| Failure::io("standard input", &error))?;
     Ok(value)
+}
+
+fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
+    value.filter(|text| *text != "-").map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
 }
 
 async fn get(client: &Client, bucket: &str, key: &str) -> Done {

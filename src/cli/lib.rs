@@ -23,6 +23,7 @@ pub mod dev;
 pub mod dispatch;
 pub mod doctor;
 pub mod documents;
+pub mod event_stream;
 pub mod events;
 pub mod install;
 mod invite;
@@ -44,6 +45,7 @@ pub mod timeline;
 pub mod transfer;
 pub mod trust;
 pub mod update;
+pub mod watch;
 
 /// A store for devices that survives the loss of a machine.
 #[derive(Parser, Debug)]
@@ -133,7 +135,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "mail",
         ],
     ),
-    ("Data", &["bucket", "kv", "import", "source", "export", "backup", "restore", "load"]),
+    ("Data", &["bucket", "kv", "watch", "import", "source", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
@@ -191,6 +193,8 @@ pub enum Command {
     Members(cluster::MembersArguments),
     /// Where data is, and what is being copied
     Ring(cluster::RingArguments),
+    /// Print each change of a bucket as it happens
+    Watch(watch::WatchArguments),
     /// What happens, as one machine sees it
     Events(events::EventsArguments),
     /// What changed, and why

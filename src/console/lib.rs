@@ -94,6 +94,9 @@ static ROUTES: &[Route] = &[
     Route::new("GET", data::BUCKET, Need::ReadData, "A bucket's keys by prefix, page by page", || {
         get(data::keys::show)
     }),
+    Route::new("GET", "/data/{bucket}/changes", Need::ReadData, "Events that keep a list of keys live", || {
+        get(data::keys::changes)
+    }),
     Route::new("GET", data::ABOUT, Need::ReadData, "A bucket's definition, import and export", || {
         get(data::about::show)
     }),

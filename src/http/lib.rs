@@ -4,6 +4,7 @@
 pub mod admission;
 pub mod answer;
 pub mod body;
+pub mod change_stream;
 pub mod connection;
 pub mod connections;
 pub mod cookie;

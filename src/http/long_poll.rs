@@ -46,14 +46,14 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
     pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?.1.trim().trim_matches('"').parse().ok()
 }
 
-/// Answers with `later`. Where too many wait already, it answers with `now` and asks the client to pause.
+/// Answers with `later`. Where too many wait already, or this node sends devices away, it answers with `now` and asks the client to pause.
 pub fn answer(
     node: &Node,
     mut now: Response,
     later: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
-    let Some(place) = node.permits().enter_long_poll() else {
-        now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("30"));
+    let Some(place) = node.permits().enter_long_poll().filter(|_| !node.cluster().sends_away()) else {
+        now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
         return now;
     };
     let later: BoxFuture<'static, Response> = Box::pin(async move {

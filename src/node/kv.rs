@@ -30,6 +30,7 @@ pub mod admission;
 pub mod backup;
 pub mod buckets;
 pub(crate) mod catch_ups;
+mod changes;
 pub(crate) mod coordinator;
 pub mod edits;
 pub mod export;

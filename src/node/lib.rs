@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
+use tokio::sync::watch::Sender as WatchSender;
 
 use crate::access::certificate::Authority;
 use crate::access::refusals::Refusals;
@@ -44,7 +45,9 @@ use crate::settings::{ReloadRequest, Settings};
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
+use crate::topics::Topics;
 use crate::update::Updates;
+use crate::watch::Watches;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::listen;
 use ringfort_control::consensus::Consensus;
@@ -69,7 +72,9 @@ pub mod settings;
 pub mod sources;
 mod stopping;
 pub mod tasks;
+pub mod topics;
 pub mod update;
+pub mod watch;
 pub mod worker;
 
 /// Who this node is.
@@ -98,15 +103,17 @@ struct Inner {
     sources: Arc<Sources>,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
+    watches: Arc<Watches>,
+    topics: Topics,
     backups: Arc<Backups>,
     stopping: Stopping,
     upkeep: Upkeep,
     clock: WallClock,
     telemetry: Telemetry,
     series: Mutex<Series>,
-    beat: watch::Sender<u64>,
+    beat: WatchSender<u64>,
     addresses: OnceLock<Vec<String>>,
-    closed: watch::Sender<bool>,
+    closed: WatchSender<bool>,
     sign_ins: SignIns,
     insides: inside::InsideCache,
     activity: activity::ActivityCache,
@@ -122,7 +129,7 @@ struct Inner {
     roots: Roots,
     /// Which single ones the next start needs.
     files: Mutex<Files>,
-    settings: watch::Sender<Arc<Settings>>,
+    settings: WatchSender<Arc<Settings>>,
     reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
     ends: Ends,
     boxes: BlackBoxes,
@@ -222,6 +229,16 @@ impl Node {
     #[must_use]
     pub fn documents(&self) -> &Arc<DocumentService> {
         &self.0.documents
+    }
+
+    #[must_use]
+    pub fn watches(&self) -> &Arc<Watches> {
+        &self.0.watches
+    }
+
+    #[must_use]
+    pub fn topics(&self) -> &Topics {
+        &self.0.topics
     }
 
     #[must_use]

@@ -18,3 +18,4 @@ pub mod message;
 pub mod mutant;
 pub mod sources;
 pub mod tasks;
+pub mod watch;

@@ -18,8 +18,10 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
+use crate::watch::feed::{Cursor, Page};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
+use ringfort_base::id::BucketId;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 
 /// The format of questions and answers. With the second they carry a stamp.
@@ -228,6 +230,11 @@ pub enum Request {
     /// Several merges, of any partitions. The answer is always [`Response::Merged`]. Release 0.1.0 refuses the message, and then
     /// gets each merge singly.
     Merges(Vec<Merge>),
+    /// Which keys of this bucket became durable behind this position? It waits a moment for one. Needs format level 1.
+    Changes {
+        bucket: BucketId,
+        after: Option<Cursor>,
+    },
 }
 
 /// A question.
@@ -324,6 +331,7 @@ pub enum Response {
     Task(Box<TaskResponse>),
     /// In the order of [`Request::Merges`].
     Merged(Vec<Merged>),
+    Changes(Box<Page>),
 }
 
 /// An answer.
@@ -480,6 +488,7 @@ impl RequestFrame {
             | Request::Remember
             | Request::Diagnosis(_)
             | Request::Task(_)
+            | Request::Changes { .. }
             | Request::Merges(_) => None,
         }
     }

@@ -42,6 +42,8 @@ pub enum Mutant {
     RenewARevokedTry,
     /// A lease counts from now, not from when a majority confirmed the leader.
     LeaseWithoutAMajority,
+    /// A watch announces what one owner holds, before a quorum has it.
+    AnnounceBeforeItIsSettled,
 }
 
 #[cfg(not(feature = "mutants"))]

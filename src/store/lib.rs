@@ -1,5 +1,6 @@
 //! The storage layer owns the data files. The journal is the source of truth, and the index follows it.
 
+pub mod appended;
 pub mod clock;
 pub mod crashes;
 pub mod damage;

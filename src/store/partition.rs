@@ -28,6 +28,7 @@ use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp, merge};
 
+pub mod feeds;
 pub mod files;
 pub mod follow;
 pub mod open;
@@ -191,6 +192,7 @@ struct Shared<I> {
     index: I,
     unreadable: Unreadable,
     damage: Damage,
+    feeds: feeds::Feeds,
     /// Something that the actor minted was refused by the journal and is here no more, though another node may have been
     /// told of it: what the actor mints next would claim to have seen it.
     burnt: AtomicBool,
@@ -460,6 +462,12 @@ impl<D: Disk, I: Index> Store<D, I> {
         let (ack, acked) = oneshot::channel();
         self.journal.submit(record::encode_barrier(), ack)?;
         Ok(Some(Pending(acked)))
+    }
+
+    /// The keys that became durable lately, of the buckets that are watched.
+    #[must_use]
+    pub fn feeds(&self) -> &feeds::Feeds {
+        &self.shared.feeds
     }
 
     /// What the index has lost.

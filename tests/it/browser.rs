@@ -12,3 +12,4 @@ mod pages;
 mod people;
 mod rescue;
 mod sight;
+mod watch;

@@ -84,5 +84,6 @@ mod told;
 mod transfer;
 mod update;
 mod values;
+mod watch;
 mod ways_out;
 mod wire;

@@ -29,6 +29,10 @@ pub struct Campaign {
     pub purged: u64,
     /// Objects that were moved because two owners did not hold the same.
     pub repaired: u64,
+    /// Events that the caching programs got.
+    pub announced: u64,
+    /// Their entries that were checked.
+    pub cached: u64,
 }
 
 impl Campaign {
@@ -50,20 +54,29 @@ impl Campaign {
         faults: Option<&[Fault]>,
         looks_for: Option<Promise>,
     ) -> Self {
-        let mut campaign = Self::default();
+        Self::like(
+            &Plan { seed: from, faults: faults.map(<[Fault]>::to_vec), mutant, looks_for, ..Plan::default() },
+            count,
+        )
+    }
+
+    /// Runs of one plan, from its seed on.
+    pub fn like(plan: &Plan, count: u64) -> Self {
+        let (mut campaign, from) = (Self::default(), plan.seed);
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
         for seed in seeds {
-            let report = run(&Plan { seed, faults: faults.map(<[Fault]>::to_vec), traced: false, mutant, looks_for });
+            let report = run(&Plan { seed, traced: false, ..plan.clone() });
             campaign.simulated += Duration::from_micros(report.simulated);
             campaign.events += report.events;
             campaign.checked += report.checked;
             campaign.acked += report.acked;
             campaign.purged += report.purged;
             campaign.repaired += report.repaired;
+            campaign.announced += report.announced;
+            campaign.cached += report.cached;
             if report.violation.is_some() {
-                let traced =
-                    run(&Plan { seed, faults: faults.map(<[Fault]>::to_vec), traced: true, mutant, looks_for });
+                let traced = run(&Plan { seed, traced: true, ..plan.clone() });
                 assert_eq!(traced.fingerprint, report.fingerprint, "seed {seed}: the same seed gave another run");
                 campaign.violation = Some((seed, traced));
                 break;
@@ -101,9 +114,15 @@ impl Campaign {
             self.repaired,
             self.purged,
         );
+        if self.announced > 0 {
+            text += &format!("; {} changes announced, {} cache entries checked", self.announced, self.cached);
+        }
         if let Some((seed, report)) = &self.violation {
-            text +=
-                &format!("\n{}\nreplay it with: cargo run -p ringfort-sim -- --seed {seed} --trace", report.in_words());
+            let watched = if self.announced > 0 { " --watched" } else { "" };
+            text += &format!(
+                "\n{}\nreplay it with: cargo run -p ringfort-sim -- --seed {seed}{watched} --trace",
+                report.in_words()
+            );
         }
         text
     }
@@ -143,7 +162,7 @@ impl Report {
 
 /// A mutant by its name.
 pub fn mutant_named(name: &str) -> Option<Mutant> {
-    ALL_MUTANTS.into_iter().find(|mutant| format!("{mutant:?}") == name)
+    ALL_MUTANTS.into_iter().chain([Mutant::AnnounceBeforeItIsSettled]).find(|mutant| format!("{mutant:?}") == name)
 }
 
 /// A fault by its name.
@@ -154,7 +173,9 @@ pub fn fault_named(name: &str) -> Option<Fault> {
 /// A promise by its name.
 pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
-    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered].into_iter().find(|promise| format!("{promise:?}") == name)
+    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh]
+        .into_iter()
+        .find(|promise| format!("{promise:?}") == name)
 }
 
 /// All of them.

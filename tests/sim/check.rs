@@ -39,6 +39,10 @@ pub enum Promise {
     Well,
     /// Where nothing goes wrong, every write is answered, and with `ok`.
     Answered,
+    /// A read after an event of the watch gives what was announced, or something newer.
+    Announced,
+    /// A cache that follows the watch is right soon after the faults.
+    Fresh,
 }
 
 /// A promise that was broken, and how, in words.

@@ -98,6 +98,14 @@ impl Disk {
         self.submitted
     }
 
+    /// The keys whose objects are in the group that is being synced.
+    pub fn being_written(&self) -> Vec<KeyId> {
+        self.writing
+            .iter()
+            .filter_map(|record| if let Record::Object(place, _) = record { Some(*place) } else { None })
+            .collect()
+    }
+
     /// The number of the last record that is durable.
     pub fn synced(&self) -> u64 {
         self.synced

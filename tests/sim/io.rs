@@ -84,6 +84,8 @@ pub enum Event {
     Resume(Host),
     /// From now on nothing goes wrong.
     Calm,
+    /// The caches must be right by now.
+    Caches,
     /// The run is over but for the last reads.
     End,
 }
@@ -122,6 +124,12 @@ pub struct Io {
     pub read_while_purged: u64,
     /// Whether devices delete much, leave keys alone for a while, and operations are not remembered for long: tombstones go.
     pub tombstones: bool,
+    /// Whether every node watches every bucket for a caching program.
+    pub is_watched: bool,
+    /// Events that those programs got.
+    pub announced: u64,
+    /// Their entries that were checked.
+    pub cached: u64,
     /// When the last comparison began.
     pub compared_at: Us,
     /// When the tombstone of a key was last removed.
@@ -170,6 +178,9 @@ impl Io {
             outlived_ownership: 0,
             read_while_purged: 0,
             tombstones: false,
+            is_watched: false,
+            announced: 0,
+            cached: 0,
             looks_for: None,
             old_view_until: vec![0; hosts],
             events: 0,

@@ -25,6 +25,7 @@ mod handoff;
 mod repair;
 mod replica;
 pub mod tombstones;
+mod watch;
 
 use coordinate::BUDGET;
 pub use coordinate::{Job, ReplyTo};
@@ -121,6 +122,8 @@ pub struct Node {
     highest: BTreeMap<PartitionId, Option<Stamp>>,
     /// Tombstones that it is about to let go.
     purges: tombstones::Purges,
+    /// Its feeds, trackers and caching program.
+    pub watch: watch::Watch,
     /// What it knows of the others' copies.
     repairs: repair::Repairs,
     /// The view in which its partitions were looked at last.
@@ -166,6 +169,7 @@ impl Node {
             floors: BTreeMap::new(),
             highest: BTreeMap::new(),
             purges: tombstones::Purges::default(),
+            watch: watch::Watch::default(),
             repairs: repair::Repairs::default(),
             looked_at: None,
             next_job: 1,
@@ -204,6 +208,7 @@ impl Node {
             let missed = self.marks.durable.missed.iter().filter(|(_, assignment)| assignment == partition);
             self.hints.extend(missed.map(|(to, _)| (*to, place)));
         }
+        self.start_watch(io);
         self.adopt(io);
     }
 
@@ -322,7 +327,9 @@ impl Node {
 
     /// A group is durable.
     pub fn synced(&mut self, io: &mut Io) {
+        let written = if io.is_watched { self.disk.being_written() } else { Vec::new() };
         self.disk.end();
+        self.feed_keys(io, &written);
         while let Some((number, _)) = self.waiters.front()
             && *number <= self.disk.synced()
             && let Some((_, then)) = self.waiters.pop_front()
@@ -384,6 +391,7 @@ impl Node {
         if index > self.view && index < io.log.len() {
             self.view = index;
             self.adopt(io);
+            self.follow_layout(io);
             self.refresh_writes(io);
             self.refresh_reads(io);
             for (_, word) in std::mem::take(&mut self.early) {
@@ -497,6 +505,7 @@ impl Node {
         self.deliver_hints(io, &view);
         self.repair(io, &view);
         self.purge(io, &view);
+        self.tick_watch(io);
     }
 
     /// Tells the log how far this node is, until the log shows it.

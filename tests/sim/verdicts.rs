@@ -24,7 +24,7 @@ fn no_seed_breaks_a_promise() {
 /// Runs a seed that was chosen for a rare situation. Any change to the simulator or the cores may take the situation out
 /// of it; then the failure names a seed that has it.
 fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
-    let run = |seed| run(&Plan { seed, faults: None, traced: false, mutant: None, looks_for: None });
+    let run = |seed| run(&Plan { seed, ..Plan::default() });
     let report = run(seed);
     assert!(report.violation.is_none(), "seed {seed}: {}", report.in_words());
     assert!(
@@ -82,7 +82,8 @@ fn every_mutant_is_caught() {
         Mutant::ObeyADeposedLeader
         | Mutant::DecideOnAnOldRevision
         | Mutant::RenewARevokedTry
-        | Mutant::LeaseWithoutAMajority => panic!("{mutant:?} concerns tasks"),
+        | Mutant::LeaseWithoutAMajority
+        | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
         let campaign = Campaign::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
@@ -96,7 +97,7 @@ fn every_mutant_is_caught() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in 0..5 {
-        let plan = |traced| Plan { seed, faults: None, traced, mutant: None, looks_for: None };
+        let plan = |traced| Plan { seed, traced, ..Plan::default() };
         let (one, two, silent) = (run(&plan(true)), run(&plan(true)), run(&plan(false)));
         assert_eq!((one.fingerprint, &one.trace), (two.fingerprint, &two.trace));
         assert_eq!((one.fingerprint, one.events), (silent.fingerprint, silent.events), "looking changes nothing");
@@ -107,11 +108,11 @@ fn the_same_seed_is_the_same_run() {
 #[test]
 fn a_run_whose_fault_never_hits_is_known_for_it() {
     // With one fault after another, each hits in some seed; and a run without any is rejected by none.
-    let calm = run(&Plan { seed: 1, faults: Some(vec![]), traced: false, mutant: None, looks_for: None });
+    let calm = run(&Plan { seed: 1, faults: Some(vec![]), ..Plan::default() });
     assert_eq!((calm.violation, calm.missed), (None, vec![]));
     for fault in Fault::ALL {
         let hit = (0..20).any(|seed| {
-            let report = run(&Plan { seed, faults: Some(vec![fault]), traced: false, mutant: None, looks_for: None });
+            let report = run(&Plan { seed, faults: Some(vec![fault]), ..Plan::default() });
             assert_eq!(report.violation, None, "{fault:?}, seed {seed}");
             report.missed.is_empty()
         });
@@ -142,5 +143,30 @@ fn every_mutant_of_tasks_is_caught() {
     ] {
         let broken = (0..2000).find_map(|seed| tasks::run(seed, Some(mutant)).err());
         println!("{mutant:?}: {}", broken.unwrap_or_else(|| panic!("{mutant:?} is not caught")));
+    }
+}
+
+#[test]
+fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
+    let campaign = Campaign::like(&Plan { watched: true, ..Plan::default() }, 100);
+    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(
+        campaign.accepted == 100 && campaign.announced > 50_000 && campaign.cached > 3600,
+        "{}",
+        campaign.in_words()
+    );
+}
+
+#[test]
+fn a_watch_that_announces_too_early_is_caught() {
+    for promise in [Promise::Announced, Promise::Fresh] {
+        let plan = Plan {
+            watched: true,
+            mutant: Some(Mutant::AnnounceBeforeItIsSettled),
+            looks_for: Some(promise),
+            ..Plan::default()
+        };
+        let campaign = Campaign::like(&plan, MUTANT_SEEDS);
+        assert!(campaign.violation.is_some(), "{promise:?}: {}", campaign.in_words());
     }
 }

@@ -10,6 +10,7 @@ use ringfort_proto::cluster::exchange::Root;
 use ringfort_proto::cluster::merkle::{Leaves, Tree};
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::watch::feed::{Cursor, Page};
 
 /// A write as a device sends it.
 #[derive(Debug, Clone)]
@@ -62,6 +63,8 @@ pub enum Ask {
     Tombstones(PartitionId, u64, Vec<(KeyId, u64)>),
     /// All members have raised their floors: remove these, where they are unchanged.
     Purge(PartitionId, u64, Vec<(KeyId, u64)>),
+    /// Which keys of this bucket became durable behind this position?
+    Changes(usize, Option<Cursor>),
 }
 
 /// Why a node does not answer a question.
@@ -115,6 +118,8 @@ pub enum Tell {
     Agreed(Vec<bool>),
     /// Tombstones are removed.
     Removed,
+    /// The answer to a poll.
+    Changes(Box<Page>),
 }
 
 /// Everything that travels.

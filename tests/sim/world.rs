@@ -42,7 +42,7 @@ const KEYS: usize = 4;
 pub const LAST_READS: Us = 6_000_000;
 
 /// What a run is made from.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Plan {
     /// Everything that varies.
     pub seed: u64,
@@ -54,6 +54,8 @@ pub struct Plan {
     pub mutant: Option<Mutant>,
     /// Only this promise counts as broken; `None` = all.
     pub looks_for: Option<Promise>,
+    /// Whether every node runs a caching program.
+    pub watched: bool,
 }
 
 /// How a run ended.
@@ -83,6 +85,10 @@ pub struct Report {
     pub read_while_purged: u64,
     /// Objects that were moved because two owners did not hold the same.
     pub repaired: u64,
+    /// Events that the caching programs got.
+    pub announced: u64,
+    /// Their entries that were checked.
+    pub cached: u64,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -106,6 +112,7 @@ pub struct World {
     first_machines: usize,
 }
 
+mod caches;
 mod devices;
 mod rest;
 mod vanish;
@@ -137,6 +144,8 @@ pub fn run(plan: &Plan) -> Report {
         outlived_ownership: world.io.outlived_ownership,
         read_while_purged: world.io.read_while_purged,
         repaired: world.io.repaired,
+        announced: world.io.announced,
+        cached: world.io.cached,
         trace: world.io.take_trace(),
     }
 }
@@ -168,6 +177,7 @@ impl World {
         let reference = Reference::new(&kinds, memory);
         let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
         io.tombstones = tombstones;
+        io.is_watched = plan.watched;
         if plan.seed % 4 == 3 {
             io.fanout = Fanout::Quorum;
         }
@@ -209,6 +219,9 @@ impl World {
         self.io.queue.after(1_000_000, Event::Nemesis);
         self.io.queue.after(ROUGH, Event::Calm);
         self.io.queue.after(ROUGH + CALM, Event::End);
+        if self.io.is_watched {
+            self.io.queue.after(ROUGH + caches::FRESH_AFTER, Event::Caches);
+        }
     }
 
     fn handle(&mut self, event: Event) {
@@ -258,6 +271,7 @@ impl World {
             }
             Event::Resume(host) => self.resume(host),
             Event::Calm => self.calm(),
+            Event::Caches => self.check_caches(),
             Event::End => self.end(),
             Event::Synced { .. } | Event::Noted { .. } | Event::Timer { .. } | Event::Tick { .. } => {}
         }

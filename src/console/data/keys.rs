@@ -11,6 +11,7 @@ use crate::{data, page};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::time;
+use ringfort_http::change_stream;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_node::diagnostics::series;
@@ -67,10 +68,19 @@ const ROW_BYTES: usize = 220;
 /// Bytes of a cell beside its text.
 const CELL_BYTES: usize = 40;
 
+const PARAMETERS: [&str; 4] = ["prefix", "after", "before", "done"];
+
+/// `GET /data/{bucket}/changes`, with the parameters of the page that follows them.
+pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let prefix = Query::parse(&uri, &PARAMETERS)?.bytes("prefix").unwrap_or_default().to_vec();
+    let subscription = node.watches().subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None).await?;
+    Ok(change_stream::answer(node, visit.caller, change_stream::Keys { subscription, with_values: false })?)
+}
+
 /// `GET /data/{bucket}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    let query = Query::parse(&uri, &["prefix", "after", "before", "done"])?;
+    let query = Query::parse(&uri, &PARAMETERS)?;
     let Bucket { id, mut columns, .. } = node.control().bucket_view(&bucket).await?;
     columns.truncate(COLUMNS_MAX);
     let prefix = query.bytes("prefix").unwrap_or_default();

@@ -223,6 +223,7 @@ impl Node {
         ];
         gauges.extend(self.documents().gauges());
         gauges.extend(self.sources().gauges());
+        gauges.extend(self.watches().gauges());
         self.0.telemetry.prometheus(&gauges)
     }
 }

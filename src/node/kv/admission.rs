@@ -29,7 +29,7 @@ const REQUESTS_WAITING_MAX: usize = CONNECTIONS_MAX;
 /// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
 /// at once: without the wait a node would do little else than refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Requests that wait for a change. They leave a twentieth of the connections to other requests.
+/// Long polls and streams of changes. They leave a twentieth of the connections to other requests.
 const LONG_POLLS_MAX: usize = CONNECTIONS_MAX - CONNECTIONS_MAX / 20;
 /// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
 const LISTS_MAX: usize = 32;
@@ -111,7 +111,7 @@ impl Permits {
         take(self.streams_of(caller, &self.live), 1)
     }
 
-    /// A place for a request that waits for a change; none where all are taken.
+    /// A place for a long poll or a stream of changes; none where all are taken.
     #[must_use]
     pub fn enter_long_poll(&self) -> Option<Permit> {
         take(&self.long_polls, 1).ok()

@@ -39,6 +39,10 @@ pub(crate) fn holding(node: &Node, place: &IndexKey) -> Holding {
     Holding::Object { digest: object.fingerprint(), size, values }
 }
 
+fn spans_partitions(request: &Request) -> bool {
+    matches!(request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_) | Request::Changes { .. })
+}
+
 impl Node {
     /// Answers a question of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
@@ -80,8 +84,7 @@ impl Node {
             return Response::Task(Box::new(Box::pin(self.tasks().answer(*request)).await));
         }
         let partition = question.partition();
-        let spans_many = matches!(question.request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_));
-        if partition.is_none() && !spans_many {
+        if partition.is_none() && !spans_partitions(&question.request) {
             return Response::Refused(Why::NotYet);
         }
         let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
@@ -130,6 +133,7 @@ impl Node {
                 Box::pin(self.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, places } => self.tell_digests_of(&view, partition, places),
+            Request::Changes { bucket, after } => Box::pin(self.keys().tell_changes(from, bucket, after)).await,
             Request::Remember => self.remembered(from),
             Request::Diagnosis(_) | Request::Task(_) => Response::Refused(Why::NotYet),
             Request::Tombstones { partition, floor, tombstones } => {

@@ -181,16 +181,21 @@ impl Keys {
     /// Reads a value of a bucket that no request can name.
     pub(crate) async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
         let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
-        let (object, wall_ms) = (self.read_place(&IndexKey::new(id, key)).await?, time::wall_ms());
+        let (object, wall_ms) = (self.read_place(&IndexKey::new(id, key), None).await?, time::wall_ms());
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
-    /// What a read quorum holds of a place.
-    pub(crate) async fn read_place(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+    /// What a read quorum holds of a place, perhaps together with one certain owner.
+    pub(crate) async fn read_place(
+        &self,
+        place: &IndexKey,
+        including: Option<NodeId>,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
         if self.is_alone(self.view().assignment(place.partition())) {
             return Ok(self.0.store.read(place)?);
         }
-        self.read_object(place, Level::default(), now_ms() + time::millis(OPERATION_BUDGET)).await
+        self.read_object(place, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET))
+            .await
     }
 
     /// How many values the nearest owner has of a key, where there are several.
@@ -327,16 +332,19 @@ impl Keys {
         let object = if self.is_alone(view.assignment(place.partition())) {
             self.0.store.read(&place)?
         } else {
-            let level = Level { r: options.r, all: options.consistency == Consistency::All };
+            let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
             let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
             match options.consistency {
                 Consistency::Local => self.read_one(&place, deadline_ms).await?,
                 Consistency::Quorum | Consistency::All => self.read_object(&place, level, deadline_ms).await?,
             }
         };
-        let Some(object) = object else { return Ok(None) };
-        let context = token::encode(&self.0.context_secret, &place, &object.context);
-        Ok(Some(Value { object, context, now_ms: time::wall_ms() }))
+        Ok(object.map(|object| self.value_of(&place, object)))
+    }
+
+    pub(crate) fn value_of(&self, place: &IndexKey, object: Arc<Object>) -> Value {
+        let context = token::encode(&self.0.context_secret, place, &object.context);
+        Value { object, context, now_ms: time::wall_ms() }
     }
 
     /// Where a key lies.

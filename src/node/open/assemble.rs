@@ -23,7 +23,9 @@ use crate::kv::import::Imports;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
+use crate::topics::Topics;
 use crate::update::Updates;
+use crate::watch::Watches;
 use crate::{Inner, Node, Upkeep, Who};
 use parking_lot::Mutex;
 use ringfort_base::checksum::HmacKey;
@@ -85,6 +87,7 @@ pub(super) fn assemble(
         keys.clone(),
         stopping.clone(),
     ));
+    let watches = Arc::new(Watches::new(control.clone(), cluster.clone(), keys.clone(), stopping.clone()));
     let backups = Arc::new(Backups::new(
         options.backups,
         control.clone(),
@@ -109,6 +112,8 @@ pub(super) fn assemble(
         sources,
         tasks,
         documents,
+        watches,
+        topics: Topics::open(options.data.clone()),
         backups,
         stopping,
         clock,

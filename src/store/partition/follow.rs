@@ -181,6 +181,7 @@ pub struct Follower<I> {
 
 impl<I: Index> writer::Follower for Follower<I> {
     fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
+        self.shared.feeds.committed(&records);
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         let mut queue = self.progress.lock();
         if let Some(batch) = queue.batches.back_mut().filter(|batch| !batch.is_full()) {

@@ -44,6 +44,14 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
+    assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);
+    for path in ["/v1/changes/watched", "/v1/kv/watched/key?wait=1s"] {
+        assert_eq!(
+            call(&owner, "GET", path, &[], "").await.problem(),
+            (409, "update_not_finished".to_owned()),
+            "{path}"
+        );
+    }
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;

@@ -23,6 +23,7 @@ use ringfort_proto::kv::object::{Action, Basis, Condition, NewVersion, Object, S
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::quorum::{Quorum, read, write};
+use ringfort_proto::watch::feed::Cursor;
 
 /// How long a request may take here.
 pub(super) const BUDGET: Us = 2_000_000;
@@ -55,6 +56,10 @@ pub enum ReplyTo {
         /// Who waits for that.
         reply: Box<ReplyTo>,
     },
+    /// The tracker of a watched bucket, which needs the reporter's copy included.
+    Tracker { place: KeyId, reporter: Option<NodeId> },
+    /// The caching program.
+    Program { place: KeyId },
     /// Nobody.
     Nobody,
 }
@@ -121,6 +126,8 @@ pub enum Work {
         /// Its number there.
         question: u64,
     },
+    /// A poll of an owner's feed.
+    Poll { bucket: usize, after: Option<Cursor> },
     /// A question about tombstones.
     Purge {
         /// Of which partition.
@@ -208,8 +215,8 @@ impl Node {
         match (&reply, owns) {
             (ReplyTo::Node { node, job }, true) => self.tell(io, *node, *job, Tell::Received),
             (ReplyTo::Node { node, job }, false) => return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner)),
-            (ReplyTo::Client { .. } | ReplyTo::Write { .. } | ReplyTo::Nobody, true) => {}
-            (ReplyTo::Client { .. } | ReplyTo::Write { .. } | ReplyTo::Nobody, false) => {
+            (_, true) => {}
+            (_, false) => {
                 let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
                 let core = Forward::new(owners, io.now_ms(), deadline / 1000);
                 let epoch = assignment.epoch;
@@ -370,7 +377,14 @@ impl Node {
             read.need = read.owners.len();
         }
         let settle = assignment.settles(bucket.numbers).map(rule).collect();
+        let included = if let ReplyTo::Tracker { reporter, .. } = reply {
+            reporter.filter(|owner| read.owners.contains(owner))
+        } else {
+            None
+        };
+        read.owners.sort_by_key(|owner| Some(*owner) != included);
         let core = Read::new(bucket.kind, read, settle, io.fanout, io.now_ms(), deadline / 1000);
+        let core = included.into_iter().fold(core, Read::including);
         let work = Work::Read { core: Box::new(core), place };
         let floor = self.floor(io.partition_of[usize::from(place)]);
         let job = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
@@ -392,6 +406,11 @@ impl Node {
                 let (partition, question) = (*partition, *question);
                 self.jobs.remove(&job);
                 self.told_of_partition(io, question, partition, floor, tell);
+            }
+            Some(Work::Poll { bucket, after }) => {
+                let asked = (*bucket, *after);
+                self.jobs.remove(&job);
+                self.told_changes(io, from, asked, tell);
             }
             Some(Work::Hint { to, place }) => {
                 let (to, place) = (*to, *place);
@@ -504,7 +523,11 @@ impl Node {
             _ => false,
         };
         if done {
-            self.jobs.remove(&id);
+            // A device gives up by itself. The watch relies on the product's reads, which always end.
+            let dropped = self.jobs.remove(&id).filter(|job| job.begins_again).map(|job| job.reply);
+            if let Some(reply @ (ReplyTo::Tracker { .. } | ReplyTo::Program { .. })) = dropped {
+                self.found(io, &reply, Err("the layout is too old".to_owned()));
+            }
         } else {
             self.set_timer(io, id);
         }
@@ -706,7 +729,7 @@ impl Node {
         match reply {
             ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Ended(ended)),
             ReplyTo::Client { client, turn } => self.answer_client(io, *client, Word::Became { turn: *turn, ended }),
-            ReplyTo::Write { .. } | ReplyTo::Nobody => {}
+            ReplyTo::Write { .. } | ReplyTo::Tracker { .. } | ReplyTo::Program { .. } | ReplyTo::Nobody => {}
         }
     }
 
@@ -716,6 +739,8 @@ impl Node {
             ReplyTo::Write { wanted, floor, deadline, reply } => {
                 self.write_on(io, wanted, (*floor, *deadline), ReplyTo::clone(reply), found);
             }
+            ReplyTo::Tracker { place, .. } => self.tracker_found(io, *place, found),
+            ReplyTo::Program { place } => self.program_found(io, *place, found),
             ReplyTo::Node { .. } | ReplyTo::Nobody => {}
         }
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::disk::{KeyId, Record};
 use crate::io::Io;
+use crate::node::watch::Poll;
 use crate::node::{Node, ReplyTo, Then};
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
@@ -18,6 +19,9 @@ const PAGE: usize = 2;
 impl Node {
     /// Answers a question of another node, or of this one.
     pub(super) fn answer(&mut self, io: &mut Io, from: NodeId, job: u64, (epoch, floor): (u64, u64), ask: Ask) {
+        if let Ask::Changes(bucket, after) = ask {
+            return self.polled(io, Poll { from, job, bucket, after });
+        }
         let Some(partition) = partition_of(io, &ask) else { return self.answer_comparison(io, from, job, ask) };
         let view = self.view(io);
         let assignment = Self::assignment(&view, partition);
@@ -64,7 +68,7 @@ impl Node {
                 let mine = self.floors_of(partition);
                 self.tell_at(io, from, job, mine, Tell::Objects(objects, false));
             }
-            Ask::Roots(_) | Ask::Leaves(_) | Ask::PageOfLeaves(..) | Ask::DigestsOf(..) => {
+            Ask::Changes(..) | Ask::Roots(_) | Ask::Leaves(_) | Ask::PageOfLeaves(..) | Ask::DigestsOf(..) => {
                 self.answer_comparison(io, from, job, ask);
             }
         }
@@ -191,6 +195,6 @@ pub(super) fn partition_of(io: &Io, ask: &Ask) -> Option<PartitionId> {
         | Ask::DigestsOf(partition, _)
         | Ask::Tombstones(partition, ..)
         | Ask::Purge(partition, ..) => *partition,
-        Ask::Roots(_) => return None,
+        Ask::Changes(..) | Ask::Roots(_) => return None,
     })
 }

@@ -46,6 +46,9 @@ impl World {
                 None => return,
             }
         }
+        if self.is_left_alone(doing.place) {
+            (doing.intent, doing.basis) = (Intent::Read, None);
+        }
         match doing.intent {
             Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.place)),
             Intent::Put | Intent::Delete => {

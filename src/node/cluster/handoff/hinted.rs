@@ -170,6 +170,7 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Removed
             | Response::Diagnosis(_)
             | Response::Merged(_)
+            | Response::Changes(_)
             | Response::Task(_) => return None,
         }
     }

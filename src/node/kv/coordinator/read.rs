@@ -28,6 +28,8 @@ pub(crate) struct Level {
     /// `?r=`, checked.
     pub(crate) r: Option<u8>,
     pub(crate) all: bool,
+    /// An owner whose copy the answer must include.
+    pub(crate) including: Option<NodeId>,
 }
 
 impl Keys {
@@ -113,10 +115,13 @@ fn core_of(kv: &Keys, view: &View, place: &IndexKey, level: Level, deadline_ms: 
     let now_ms = now_ms();
     let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
     read.owners = kv.0.cluster.nearest(read.owners);
+    let included = level.including.filter(|owner| read.owners.contains(owner));
+    read.owners.sort_by_key(|owner| Some(*owner) != included);
     let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
     read.need = read.need.max(more);
     let settle = assignment.settles(known.numbers).map(rule).collect();
-    Some((known, fanout, Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms)))
+    let core = Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms);
+    Some((known, fanout, included.into_iter().fold(core, Read::including)))
 }
 
 impl Run {
@@ -134,7 +139,7 @@ impl Run {
             view,
             floor,
             core,
-            is_race: fanout == Fanout::All,
+            is_race: fanout == Fanout::All && level.including.is_none(),
             ahead: 0,
             waits,
             timer: Timer::default(),
@@ -295,6 +300,7 @@ impl Run {
                 | Response::Removed
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
+                | Response::Changes(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -190,6 +190,12 @@ impl Assignment {
         self.read_from().readers(numbers)
     }
 
+    /// So many of the owners that reads ask hold, together, every acknowledged write.
+    #[must_use]
+    pub fn holders_of_all(&self, numbers: BucketNumbers) -> usize {
+        self.read_from().rule(numbers).merge
+    }
+
     /// Everyone that a write is sent to, in order of preference, each once.
     pub fn write_owners(&self, numbers: BucketNumbers) -> impl Iterator<Item = NodeId> {
         let now = self.now.rule(numbers).owners;

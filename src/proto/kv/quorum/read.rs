@@ -124,6 +124,8 @@ pub struct Read {
     read: Quorum,
     settle: Vec<Quorum>,
     owners: Vec<Owner>,
+    /// The answer must include this owner's copy.
+    included: Option<NodeId>,
     /// So many of them, from the first on, were asked.
     asked: usize,
     /// The merge of all objects so far.
@@ -155,6 +157,7 @@ impl Read {
             read,
             settle,
             owners: all.into_iter().map(owner).collect(),
+            included: None,
             asked: 0,
             merged: None,
             round: 0,
@@ -168,6 +171,12 @@ impl Read {
         this.ask_digests(if fanout == Fanout::All { usize::MAX } else { this.read.need });
         this.decide(now_ms);
         this
+    }
+
+    /// The same read, but it fails unless it includes what this owner holds. It must stand first among the owners of the read.
+    #[must_use]
+    pub fn including(self, owner: NodeId) -> Self {
+        Self { included: Some(owner), ..self }
     }
 
     /// Makes sure that the first `count` owners are asked.
@@ -248,6 +257,14 @@ impl Read {
         }
         let need = self.read.need.saturating_sub(usize::from(Mutant::ReadAtRMinusOne.is_on()));
         let answered = self.answered_by().count();
+        match self.owners.iter().find(|owner| Some(owner.id) == self.included).map(|owner| &owner.known) {
+            Some(OwnerState::Nothing) => return,
+            Some(OwnerState::Gone) => return self.answer(Answer::NotSettled, now_ms),
+            Some(_) if Mutant::AnnounceBeforeItIsSettled.is_on() => {
+                return self.answer(Answer::Found(self.merged.clone()), now_ms);
+            }
+            Some(_) | None => {}
+        }
         if answered < need {
             let open = self.owners.iter().filter(|owner| owner.known == OwnerState::Nothing);
             let open = open.filter(|owner| self.read.owners.contains(&owner.id)).count();

@@ -1,0 +1,127 @@
+//! `/v1/changes`, the stream of a bucket's changes, and the long poll of one key.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, routing};
+use serde_json::json;
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::{describe, kv};
+use ringfort_base::limits::KEY_BYTES_MAX;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{change_stream, long_poll, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::kv::requests::{ReadOptions, Value};
+use ringfort_node::watch::subscription::EventId;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::key::Key;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new(
+            "GET",
+            "/v1/changes/{bucket}",
+            Need::ReadValues,
+            "The changes of a bucket; server-sent events",
+            || routing::get(changes),
+        )
+        .touching(Touches::Keys),
+        describe_changes,
+    )],
+    schemas: "",
+};
+
+async fn changes(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Result<Response, Problem> {
+    let (bucket, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["prefix", "values"])?);
+    let with_values = match query.text("values")? {
+        None | Some("false") => false,
+        Some("true") => true,
+        Some(_) => return Err(Problem::bad_request("bad_parameter", "`values` is true or false")),
+    };
+    let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
+    if prefix.len() > KEY_BYTES_MAX {
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            format!("`prefix` has at most {KEY_BYTES_MAX} bytes, as a key has"),
+        ));
+    }
+    let after = headers.get("last-event-id").and_then(|id| EventId::parse(id.to_str().ok()?));
+    let subscription = node.watches().subscribe(&caller, &bucket, prefix, after).await?;
+    change_stream::answer(node, caller, change_stream::Keys { subscription, with_values })
+}
+
+fn answer(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
+    found.map_or_else(|| Ok(kv::absent().into_response()), |value| kv::all(value, request))
+}
+
+/// `GET /v1/kv/{bucket}/{key}?wait=`. A wait that is only preferred may be left out.
+pub(crate) async fn poll(
+    node: Node,
+    caller: Caller,
+    (bucket, key): (String, Key),
+    headers: HeaderMap,
+    (wait, is_required): (Duration, bool),
+) -> Result<Response, Problem> {
+    let waiter = match node.watches().waiter(&caller, &bucket, &key).await {
+        Err(error) if is_required => return Err(error.into()),
+        waiter => waiter.ok(),
+    };
+    let found = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
+    let now = answer(found.as_ref(), &headers)?;
+    let is_known = now.status()
+        == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
+    let Some(mut waiter) = waiter.filter(|_| is_known) else { return Ok(now) };
+    Ok(long_poll::answer(&node.clone(), now, async move {
+        let read = async || node.keys().get(&bucket, &key, ReadOptions::default()).await;
+        let found = tokio::select! {
+            changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
+                Ok(changed) => changed?,
+                Err(_over) => read().await?,
+            },
+            // Thousands are sent away at once, and each reads at the next node anyway.
+            dismissed = node.watches().dismissed(&caller) => dismissed.map(|()| found.clone())?,
+        };
+        node.control().recheck(&caller)?;
+        answer(found.as_ref(), &headers)
+    }))
+}
+
+fn describe_changes() -> Described {
+    let events = "`change` has a document with `key` (or `key_b64`), `etag`, `deleted`, `size` and perhaps `expires` and `siblings`. `reset` \
+        comes first, and whenever a change may have been missed. `beat` comes every 5 s. `end` is the last one, with its `reason`";
+    let parameters = vec![
+        describe::query("prefix", "Only keys that begin so", describe::text(KEY_BYTES_MAX), "ED"),
+        describe::query(
+            "values",
+            "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
+            json!({ "enum": ["true", "false"] }),
+            "true",
+        ),
+        describe::header(
+            "Last-Event-ID",
+            "Go on behind this event, if this node still can",
+            describe::text(64),
+            "3f9c-42",
+        ),
+    ];
+    let responses = vec![
+        (200, events, Content::Events),
+        (400, "A parameter is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (409, "An update is not finished, or too many buckets are watched", Content::Problem),
+    ];
+    Described { parameters, body: None, responses }
+}

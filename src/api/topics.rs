@@ -1,0 +1,98 @@
+//! `POST /v1/kv/{bucket}`: stores a value under a new key that sorts by time.
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Json, routing};
+use serde::Serialize;
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::{describe, kv};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::Receipt;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::watch::topic;
+
+const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new(
+            "POST",
+            "/v1/kv/{bucket}",
+            Need::WriteValues,
+            "Append a value under a new key that sorts by time",
+            || routing::post(append),
+        )
+        .counted_as(Operation::Put)
+        .touching(Touches::Keys),
+        describe_append,
+    )],
+    schemas: r#"
+Appended = { key: text, outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
+    siblings?: count, weak?: flag }
+"#,
+};
+
+#[derive(Serialize)]
+struct Appended {
+    key: String,
+    #[serde(flatten)]
+    receipt: Receipt,
+}
+
+async fn append(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let (bucket, query) = (path::bucket(parts.uri.path())?, Query::parse(&parts.uri, &["prefix", "w", "ttl"])?);
+    let prefix = query.text("prefix")?.unwrap_or_default();
+    if prefix.len() > PREFIX_BYTES_MAX {
+        return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
+    }
+    let options = kv::options(&query, &parts.headers, parts.extensions.get())?;
+    if options.if_absent || options.if_match.is_some() || options.context.is_some() {
+        let detail = "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
+        return Err(Problem::bad_request("bad_condition", detail));
+    }
+    let content_type = kv::content_type(&parts.headers)?;
+    let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let name = match parts.headers.get(kv::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
+        Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
+        None => node.topics().next_name().await?,
+    };
+    let (key, action) =
+        (format!("{prefix}{name}"), Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None });
+    let receipt =
+        node.keys().put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
+    Ok((StatusCode::CREATED, Json(Appended { key, receipt })).into_response())
+}
+
+fn describe_append() -> Described {
+    let Described { mut parameters, body, mut responses } = kv::describe_write();
+    parameters.retain(|parameter| {
+        ["w", "ttl", "Idempotency-Key"]
+            .map(serde_json::Value::from)
+            .iter()
+            .any(|name| parameter.get("name") == Some(name))
+    });
+    parameters.push(describe::query(
+        "prefix",
+        "What the key begins with: the topic",
+        describe::text(PREFIX_BYTES_MAX),
+        "room-7/",
+    ));
+    responses.retain(|(status, ..)| ![200, 412, 414, 428].contains(status));
+    responses.insert(0, (201, "On disk under `key`", Content::Json("Appended")));
+    Described { parameters, body, responses }
+}

@@ -1,0 +1,100 @@
+//! Sends changes as server-sent events, with a beat, until the client loses its access or should go to another node.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::response::Response;
+use futures_util::stream;
+use serde_json::json;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use crate::problem::Problem;
+use crate::sse;
+use ringfort_base::time;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::admission::Permit;
+use ringfort_node::watch::subscription::{Event, Subscription};
+
+/// A client that hears nothing for a few beats knows that its connection is dead.
+const BEAT: Duration = Duration::from_secs(5);
+/// Events that are ready share one write, up to this size.
+const PIECE_BYTES: usize = 16 * 1024;
+/// How long a browser waits before it connects again.
+const RETRY: &str = "retry: 1000\n\n";
+
+/// What a stream sends.
+pub trait Source: Send + 'static {
+    /// Waits for at least one event, and returns it in the format of the wire. Dropping the future must lose none.
+    fn next(&mut self) -> impl Future<Output = String> + Send;
+}
+
+/// The changes of keys.
+pub struct Keys {
+    pub subscription: Subscription,
+    pub with_values: bool,
+}
+
+impl Source for Keys {
+    async fn next(&mut self) -> String {
+        let (mut piece, mut next) = (String::new(), Some(self.subscription.next().await));
+        while let Some(event) = next {
+            let (name, data) = match event {
+                Event::Change(change) => ("change", change.json(self.with_values)),
+                // Clients drop an event without data.
+                Event::Reset => ("reset", "{}".to_owned()),
+            };
+            piece.push_str(&format!("id: {}\nevent: {name}\ndata: {data}\n\n", self.subscription.id()));
+            next = if piece.len() < PIECE_BYTES { self.subscription.ready() } else { None };
+        }
+        piece
+    }
+}
+
+struct Stream<S> {
+    node: Node,
+    caller: Caller,
+    source: S,
+    beats: Interval,
+    _place: Permit,
+}
+
+/// # Errors
+/// A 503 where too many clients wait at this node.
+pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
+    let place = node.permits().enter_long_poll().ok_or(NodeError::Busy)?;
+    let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
+    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let open = Stream { node, caller, source, beats, _place: place };
+    let pieces = stream::unfold((Some(open), RETRY), |(open, before)| async move {
+        let mut open = open?;
+        let (piece, goes_on) = open.next().await;
+        Some((Ok::<Bytes, Infallible>(format!("{before}{piece}").into()), (goes_on.then_some(open), "")))
+    });
+    Ok(sse::answer(Body::from_stream(pieces)))
+}
+
+impl<S: Source> Stream<S> {
+    /// The next piece, and whether more follow.
+    async fn next(&mut self) -> (String, bool) {
+        let Self { node, caller, source, beats, .. } = self;
+        let piece = tokio::select! {
+            biased;
+            _ = node.watches().dismissed(caller) => None,
+            _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": time::rfc3339(time::wall_ms()) }))),
+            piece = source.next() => Some(piece),
+        };
+        // Again, because a token also ends by the clock.
+        let end = match (node.control().recheck(caller), piece) {
+            (Ok(()), Some(piece)) => return (piece, true),
+            (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
+            (Ok(()) | Err(_), _) => {
+                let nodes: Vec<String> = node.nodes_for(caller.from, None).into_iter().map(|other| other.url).collect();
+                json!({ "reason": "moved", "nodes": nodes })
+            }
+        };
+        (format!("event: end\ndata: {end}\n\n"), false)
+    }
+}

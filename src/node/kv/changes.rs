@@ -1,0 +1,54 @@
+//! Answers the polls of nodes that watch a bucket, and sends this node's own.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::Keys;
+use crate::cluster::view::Lane;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::message::{Request, RequestFrame, Response, Why};
+use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
+use ringfort_store::partition::feeds::Polled;
+
+const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
+
+impl Keys {
+    /// The keys that became durable here behind a position. None where this node cannot say.
+    async fn changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
+        let poll = || self.0.store.feeds().poll(bucket, poller, after).filter(|_| self.0.cluster.is_serving());
+        let mut polled = poll()?;
+        if polled.keys.is_empty() && !polled.has_gap {
+            let _nothing_came = timeout(POLL_WAIT, polled.more.changed()).await;
+            polled = poll()?;
+        }
+        let Polled { keys, next, has_gap, .. } = polled;
+        // A copy that cannot be read is left out: the other owners report the same write.
+        let changes = keys.into_iter().filter_map(|key| {
+            let held = self.0.store.read(&IndexKey::new(bucket, &Key::new(key.0.to_vec()).ok()?)).ok()??;
+            Some((key, held.context.clone()))
+        });
+        Some(Page { changes: changes.collect(), next, has_gap, layout: self.view().state.layout.version })
+    }
+
+    pub(crate) async fn tell_changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Response {
+        self.changes(poller, bucket, after)
+            .await
+            .map_or(Response::Refused(Why::NotYet), |page| Response::Changes(Box::new(page)))
+    }
+
+    /// Polls any node, also this one.
+    pub(crate) async fn changes_at(&self, node: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
+        if node == self.me() {
+            return self.changes(node, bucket, after).await;
+        }
+        let (request, left_ms) = (Request::Changes { bucket, after }, time::millis(ANSWER_BUDGET));
+        let (view, steady_ms, stamp) = (self.view().index, time::steady_ms().0, self.0.cluster.stamp());
+        let body = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp, request }.encode();
+        let answer = self.0.cluster.ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET).await.ok()?;
+        if let Response::Changes(page) = answer.response { Some(*page) } else { None }
+    }
+}

@@ -1,0 +1,106 @@
+//! A change as watchers get it.
+
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::time;
+use ringfort_proto::kv::object::Object;
+
+/// A larger value is left out of its event, or a few of them would push all other events out of memory.
+const VALUE_BYTES_MAX: usize = 64 * 1024;
+
+/// The state of a key after one change or several.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    pub key: Vec<u8>,
+    /// None: the key has no value.
+    pub etag: Option<String>,
+    /// When the first of its values ends.
+    pub expires_ms: Option<u64>,
+    pub size: usize,
+    pub values: usize,
+    /// The content type, coding and body of a single value that is not too large.
+    pub value: Option<(String, String, Blob)>,
+}
+
+#[derive(Serialize, Default)]
+struct Json<'c> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'c str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_b64: Option<String>,
+    etag: Option<&'c str>,
+    deleted: bool,
+    size: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    siblings: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<&'c str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<&'c str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'c str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_b64: Option<String>,
+}
+
+impl Change {
+    pub(super) fn new(key: Vec<u8>, object: Option<&Object>) -> Self {
+        let now_ms = time::wall_ms();
+        let live: Vec<_> = object
+            .into_iter()
+            .flat_map(|object| &object.siblings)
+            .filter_map(|one| Some((one, one.live(now_ms)?)))
+            .collect();
+        let single = live.first().filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
+        Self {
+            key,
+            etag: object.filter(|_| !live.is_empty()).map(|object| object.etag(now_ms)),
+            expires_ms: live.iter().filter_map(|(one, _)| one.expires_ms).min(),
+            size: live.iter().map(|(_, (_, body))| body.0.len()).sum(),
+            values: live.len(),
+            value: single.map(|(one, (content_type, body))| {
+                ((*content_type).to_owned(), one.coding().to_owned(), (*body).clone())
+            }),
+        }
+    }
+
+    pub(super) fn bytes_about(&self) -> usize {
+        320 + 2 * self.key.len() + self.value.as_ref().map_or(0, |(_, _, body)| body.0.len())
+    }
+
+    /// One line of JSON. A value is `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
+    #[must_use]
+    pub fn json(&self, with_value: bool) -> String {
+        let key = std::str::from_utf8(&self.key).ok();
+        let mut json = Json {
+            key,
+            key_b64: key.is_none().then(|| codec::base64(&self.key)),
+            etag: self.etag.as_deref(),
+            deleted: self.etag.is_none(),
+            size: self.size,
+            expires: self.expires_ms.map(time::rfc3339),
+            siblings: Some(self.values).filter(|values| *values > 1),
+            ..Json::default()
+        };
+        if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
+            let text = std::str::from_utf8(&body.0).ok().filter(|_| coding.is_empty());
+            // Whoever sends JSON with curl's `-d` names a form without knowing it.
+            let may_be_json =
+                content_type.is_empty() || content_type.contains("json") || content_type.ends_with("urlencoded");
+            let valid = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
+            // Valid JSON has line ends only where a space does as well.
+            json.value = valid.and_then(|valid| RawValue::from_string(valid.get().replace(['\n', '\r'], " ")).ok());
+            json.text = text.filter(|_| json.value.is_none());
+            json.value_b64 = text.is_none().then(|| codec::base64(&body.0));
+            (json.content_type, json.content_encoding) =
+                (Some(content_type.as_str()), Some(coding.as_str()).filter(|it| !it.is_empty()));
+        }
+        serde_json::to_string(&json).unwrap_or_default()
+    }
+}

@@ -1,0 +1,116 @@
+//! The keys of one bucket that changed on one node, in the order of its journal, for the nodes that poll it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::causal::Context;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+
+/// About 70,000 short keys: an import at full speed while a poller is away for a second.
+const BYTES_MAX: usize = 4 * 1024 * 1024;
+/// What a key costs beside its bytes.
+pub(super) const KEY_WEIGHT: usize = 48;
+/// Keys of one answer. The longest ones still fit a message.
+const PAGE_KEYS_MAX: usize = 1024;
+/// A poller that is silent for this long is forgotten, and gets a reset if it returns.
+pub const POLLER_LEASE_MS: u64 = 30_000;
+/// How long a poll waits for a change. Its answer is also the owner's sign of life.
+pub const POLL_WAIT_MS: u64 = 1000;
+
+/// A position in a feed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// Random, and new for each feed, so a position from before a restart fits no more.
+    pub feed: u64,
+    pub position: u64,
+}
+
+/// The answer to a poll.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    /// Each key with the context of what its owner holds durably.
+    pub changes: Vec<(Blob, Context)>,
+    pub next: Cursor,
+    /// The poll named no position that the feed still has.
+    pub has_gap: bool,
+    /// The owner's version of the layout.
+    pub layout: u64,
+}
+
+#[derive(Debug)]
+pub struct Feed {
+    id: u64,
+    /// The position of the first key.
+    first: u64,
+    keys: VecDeque<Blob>,
+    bytes: usize,
+    /// How far each poller has come, and when it last asked.
+    pollers: BTreeMap<NodeId, (u64, u64)>,
+}
+
+impl Feed {
+    #[must_use]
+    pub fn new(id: u64) -> Self {
+        Self { id, first: 0, keys: VecDeque::new(), bytes: 0, pollers: BTreeMap::new() }
+    }
+
+    fn end(&self) -> u64 {
+        self.first + self.keys.len() as u64
+    }
+
+    pub fn push(&mut self, key: Blob) {
+        self.bytes += key.0.len() + KEY_WEIGHT;
+        self.keys.push_back(key);
+        while self.bytes > BYTES_MAX {
+            self.pop();
+        }
+    }
+
+    fn pop(&mut self) {
+        self.bytes -= self.keys.pop_front().map_or(0, |key| key.0.len() + KEY_WEIGHT);
+        self.first += 1;
+    }
+
+    /// The keys behind `cursor`, the position after them, and whether there is a gap before that position.
+    pub fn poll(&mut self, poller: NodeId, cursor: Option<Cursor>, now_ms: u64) -> (Vec<Blob>, Cursor, bool) {
+        let known = cursor.filter(|it| it.feed == self.id && (self.first..=self.end()).contains(&it.position));
+        let from = known.map_or(self.end(), |it| it.position);
+        self.pollers.insert(poller, (from, now_ms));
+        let skipped = usize::try_from(from - self.first).unwrap_or(usize::MAX);
+        let keys: Vec<Blob> = self.keys.iter().skip(skipped).take(PAGE_KEYS_MAX).cloned().collect();
+        self.is_polled(now_ms);
+        let next = Cursor { feed: self.id, position: from + keys.len() as u64 };
+        (keys, next, known.is_none())
+    }
+
+    /// Forgets silent pollers and the keys that all others have; false when no poller is left.
+    pub fn is_polled(&mut self, now_ms: u64) -> bool {
+        self.pollers.retain(|_, (_, asked_ms)| now_ms < *asked_ms + POLLER_LEASE_MS);
+        let needed = self.pollers.values().map(|(position, _)| *position).min().unwrap_or(self.end());
+        while self.first < needed {
+            self.pop();
+        }
+        !self.pollers.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BYTES_MAX, Blob, Cursor, Feed, NodeId, POLLER_LEASE_MS};
+
+    #[test]
+    fn a_poller_gets_each_key_or_is_told_of_the_gap() {
+        let (mut feed, key, me) = (Feed::new(7), |len| Blob(vec![b'k'; len].into()), NodeId(1));
+        let (_, start, has_gap) = feed.poll(me, None, 0);
+        assert!(has_gap && feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
+        feed.push(key(1));
+        // An answer may be lost, so the same poll gives the same keys.
+        let (keys, next, has_gap) = feed.poll(me, Some(start), 1);
+        assert_eq!((feed.poll(me, Some(start), 2), has_gap), ((keys, next, false), false));
+        (0..BYTES_MAX / 1000).for_each(|_| feed.push(key(1000)));
+        assert!(feed.bytes <= BYTES_MAX && feed.poll(me, Some(next), 3).2);
+        assert!(!feed.is_polled(POLLER_LEASE_MS + 3) && feed.bytes == 0);
+    }
+}

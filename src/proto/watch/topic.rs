@@ -1,0 +1,83 @@
+//! The keys of appended values. Each is a UUID of version 7 (RFC 9562), whose text sorts by time.
+
+use ringfort_base::{checksum, codec};
+
+/// Bytes of the longest key behind its prefix.
+pub const NAME_BYTES_MAX: usize = 45;
+/// Below the milliseconds stands a counter, as in method 1 of the RFC.
+const COUNTER_BITS: u32 = 12;
+
+/// Gives one node's keys in rising order, whatever its clock does.
+#[derive(Debug, Clone, Copy)]
+pub struct Sequence {
+    last: u64,
+}
+
+impl Sequence {
+    /// Every key will be later than all keys of earlier milliseconds than this.
+    #[must_use]
+    pub fn from(ms: u64) -> Self {
+        Self { last: ms << COUNTER_BITS }
+    }
+
+    /// The next key, and the time in it.
+    pub fn next(&mut self, now_ms: u64, random: u64) -> (String, u64) {
+        self.last = (self.last + 1).max(now_ms << COUNTER_BITS);
+        let (ms, counter) = (self.last >> COUNTER_BITS, self.last % (1 << COUNTER_BITS));
+        (text(u128::from(ms) << 80 | u128::from(counter) << 64 | u128::from(random), 7), ms)
+    }
+}
+
+/// Sets version and variant, and writes the five groups.
+fn text(bits: u128, version: u8) -> String {
+    let bits = bits & !(0xf << 76 | 0b11 << 62) | u128::from(version) << 76 | 0b10 << 62;
+    let mut text = format!("{bits:032x}");
+    for at in [20, 16, 12, 8] {
+        text.insert(at, '-');
+    }
+    text
+}
+
+/// The key of every try of one append. `operation` names the caller and its `Idempotency-Key`.
+#[must_use]
+pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
+    let hash = checksum::sha256_16(&[b"topic\0", operation]);
+    let digits: String = String::from_utf8_lossy(idempotency_key).to_ascii_lowercase().replace('-', "");
+    let uuid = codec::from_hex::<16>(&digits)
+        .map(u128::from_be_bytes)
+        .filter(|bits| text(*bits, 7).replace('-', "") == digits);
+    // Two callers that choose the same UUID must not replace each other's values.
+    uuid.map_or_else(
+        || text(u128::from_be_bytes(hash), 8),
+        |bits| format!("{}-{}", text(bits, 7), codec::hex(hash.split_at(4).0)),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NAME_BYTES_MAX, Sequence, name_of_retries};
+
+    /// The example of RFC 9562, A.6.
+    const EXAMPLE: &str = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f";
+
+    #[test]
+    fn keys_rise_also_when_the_clock_stands_or_steps_back() {
+        let (mut sequence, now_ms) = (Sequence::from(0), 0x017f_22e2_79b0);
+        let times = [now_ms; 0xcc4].into_iter().chain([now_ms - 86_400_000; 5000]).chain([now_ms + 9]);
+        let keys: Vec<String> = times.map(|now_ms| sequence.next(now_ms, 0x18c4_dc0c_0c07_398f).0).collect();
+        assert!(keys.is_sorted_by(|one, next| one < next));
+        assert_eq!(keys[0xcc3], EXAMPLE);
+    }
+
+    #[test]
+    fn retries_get_the_same_key_and_a_uuid_of_version_7_keeps_its_time() {
+        let timed = name_of_retries(EXAMPLE.to_uppercase().as_bytes(), b"ann");
+        assert!(timed.starts_with(EXAMPLE) && timed.len() == NAME_BYTES_MAX);
+        assert_ne!(timed, name_of_retries(EXAMPLE.as_bytes(), b"bob"));
+        // These keys are stored, and a retry may reach a newer release.
+        assert_eq!(
+            name_of_retries(EXAMPLE.replace("7cc3", "4cc3").as_bytes(), b"ann"),
+            "405a5788-8491-8177-84fb-d3486d36bfa1"
+        );
+    }
+}

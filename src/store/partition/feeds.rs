@@ -1,0 +1,73 @@
+//! Collects the keys that become durable, for each bucket that some node watches. Without a watcher a commit pays one load
+//! of a flag.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::record::{self, Record};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::{rng, time};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::watch::feed::{Cursor, Feed};
+
+/// Buckets that the nodes of a cluster watch together.
+const FEEDS_MAX: usize = 256;
+
+#[derive(Default)]
+pub struct Feeds {
+    is_used: AtomicBool,
+    all: Mutex<BTreeMap<BucketId, (Feed, watch::Sender<()>)>>,
+}
+
+/// What a poll finds: see [`Feed::poll`].
+pub struct Polled {
+    pub keys: Vec<Blob>,
+    pub next: Cursor,
+    pub has_gap: bool,
+    /// Changes when further keys come.
+    pub more: watch::Receiver<()>,
+}
+
+impl Feeds {
+    /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
+    pub(super) fn committed(&self, records: &[Vec<u8>]) {
+        if !self.is_used.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut all = self.all.lock();
+        self.forget_unpolled(&mut all);
+        for record in records {
+            // A removal changes no value: the key has moved to other owners, or was dead long before.
+            let Some(Record::Object { place, .. }) = record::decode(record) else { continue };
+            let place = IndexKey::of_record(place);
+            if let Some((feed, more)) = all.get_mut(&place.bucket()) {
+                feed.push(Blob(place.user_key().to_vec().into()));
+                more.send_replace(());
+            }
+        }
+    }
+
+    fn forget_unpolled(&self, all: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
+        let now_ms = time::steady_ms().0;
+        all.retain(|_, (feed, _)| feed.is_polled(now_ms));
+        self.is_used.store(!all.is_empty(), Ordering::SeqCst);
+    }
+
+    /// Starts the bucket's feed where there is none. None where there are too many.
+    pub fn poll(&self, bucket: BucketId, poller: NodeId, after: Option<Cursor>) -> Option<Polled> {
+        let mut all = self.all.lock();
+        if !all.contains_key(&bucket) {
+            self.forget_unpolled(&mut all);
+            let id = rng::nonzero_u64().ok().filter(|_| all.len() < FEEDS_MAX)?;
+            all.insert(bucket, (Feed::new(id), watch::Sender::new(())));
+            self.is_used.store(true, Ordering::SeqCst);
+        }
+        let (feed, more) = all.get_mut(&bucket)?;
+        let (keys, next, has_gap) = feed.poll(poller, after, time::steady_ms().0);
+        Some(Polled { keys, next, has_gap, more: more.subscribe() })
+    }
+}

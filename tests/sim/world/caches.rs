@@ -1,0 +1,48 @@
+//! The verdict on the caching programs of a watched world.
+
+use crate::check::{Promise, Violation};
+use crate::queue::Us;
+use crate::words;
+use crate::world::{KEYS, ROUGH, World};
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::object::{Object, merge};
+
+/// No entry may be stale this long after the last fault.
+pub(super) const FRESH_AFTER: Us = 10_000_000;
+
+fn values(object: Option<&Object>) -> Vec<Dot> {
+    object.into_iter().flat_map(|object| object.live(0)).map(|sibling| sibling.dot).collect()
+}
+
+impl World {
+    /// Each key gets its last write while things still go wrong, or a later write would hide a lost event.
+    pub(super) fn is_left_alone(&self, place: usize) -> bool {
+        self.io.is_watched && self.io.queue.now() > ROUGH - (place % KEYS) as Us * 2_000_000
+    }
+
+    /// Compares each entry with what the owners of its key hold together.
+    pub(super) fn check_caches(&mut self) {
+        let view = self.io.log.last().clone();
+        for node in &self.nodes {
+            for (place, cached) in &node.watch.program.cache {
+                let number = usize::from(*place);
+                let bucket = &view.buckets[self.io.bucket_of[number]];
+                let owners = view.layout.assignment(self.io.partition_of[number]).reads(bucket.numbers).owners;
+                let held = self
+                    .nodes
+                    .iter()
+                    .filter(|owner| owners.contains(&owner.id))
+                    .filter_map(|owner| owner.disk.durable.objects[number].as_deref());
+                let truth = held.cloned().reduce(|all, one| merge::merge(&all, &one, bucket.kind));
+                self.io.cached += 1;
+                if values(cached.as_deref()) != values(truth.as_ref()) {
+                    let (cached, truth) = (words::object(cached.as_deref()), words::object(truth.as_ref()));
+                    self.io.check(Err(Violation(
+                        Promise::Fresh,
+                        format!("n{} caches k{place} as {cached}, and it is {truth}", node.id),
+                    )));
+                }
+            }
+        }
+    }
+}
