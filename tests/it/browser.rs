@@ -4,6 +4,7 @@
 mod actions;
 mod cluster;
 mod cors;
+mod documents;
 mod driver;
 mod first;
 mod house;

@@ -1,0 +1,33 @@
+//! The forms of documents and routes.
+
+use super::house::House;
+use crate::support::call;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table() {
+    let house = House::empty().await;
+    let (browser, owner) = (&house.browser, house.node.owner());
+    house.sign_in().await;
+    house.go("/documents").await;
+    browser.fill("#name", "tariff").await;
+    browser.fill("#text", "day 31\nnight 20").await;
+    browser.click("main button.primary").await;
+    browser.shows("It is the first version").await;
+    browser.fill("#text", "day 34\nnight 20").await;
+    browser.fill("#from", "2099-01-04T02:00+01:00").await;
+    browser.click("main button.primary").await;
+    browser.shows("+day 34").await;
+    let later =
+        async || call(&owner, "GET", "/v1/documents/tariff?at=2100-01-01T00:00:00Z", &[], "").await.text().to_owned();
+    assert_eq!(later().await, "day 34\nnight 20");
+    browser.click("button[name=cancel]").await;
+    browser.shows("cancelled").await;
+    assert_eq!(later().await, "day 31\nnight 20");
+
+    let table = r#"{"rules":[{"path":"/a/*","to":"bucket:a"},{"path":"/b/*","to":"ftp://b"}]}"#;
+    house.go("/routes").await;
+    browser.fill("#text", table).await;
+    browser.click("main button.primary").await;
+    browser.shows("ule 2").await;
+    assert_eq!(browser.run("return document.querySelector('#text').value", &[]).await, table);
+}
