@@ -208,3 +208,19 @@ async fn a_backup_of_format_one_is_restored_for_ever() {
     assert_eq!(readings[1]["siblings"], json!([{ "value": { "celsius": 21.5 } }, { "value": { "celsius": 22 } }]));
     assert_eq!(ask(&owner, "GET", "/v1/kv/readings/plain", "").await.text(), "Grüße");
 }
+
+/// A backup of format 2, as release 0.3.0 wrote it. It is never made anew either.
+#[tokio::test]
+async fn a_backup_of_format_two_is_restored_for_ever() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    let report = ask(&owner, "POST", "/v1/restore", include_bytes!("../fixtures/backup-2.gz").to_vec()).await;
+    assert_eq!(report.status, 200, "{report:?}");
+    for (at, cents) in [("2026-12-25T22:49:42Z", 31), ("2026-12-25T22:49:43Z", 34), ("2099-02-01T00:00:00Z", 36)] {
+        assert_eq!(ask(&owner, "GET", &format!("/v1/documents/tariff?at={at}"), "").await.json()["cents"], cents);
+    }
+    assert_eq!(ask(&owner, "GET", "/d/stations/EDDF", "").await.text(), "Frankfurt");
+    let source = ask(&owner, "GET", "/v1/sources/feed", "").await.json();
+    assert_eq!((&source["mode"], &source["state"]), (&json!("mirror"), &json!("paused")), "{source}");
+}
