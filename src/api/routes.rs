@@ -13,6 +13,7 @@ use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
     rescue, ring, shared, sources, status, tasks, timeline, transfer, update,
 };
+use crate::{cache, presence};
 use crate::{documents, routing as route_table};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -27,6 +28,7 @@ static FILES: &[&Routes] = &[
     &backup::ROUTES,
     &bucket::ROUTES,
     &bundle::ROUTES,
+    &cache::ROUTES,
     &changes::ROUTES,
     &topics::ROUTES,
     &cluster::ROUTES,
@@ -36,6 +38,7 @@ static FILES: &[&Routes] = &[
     &events::ROUTES,
     &logs::ROUTES,
     &nodes::ROUTES,
+    &presence::ROUTES,
     &rescue::ROUTES,
     &ring::ROUTES,
     &route_table::ROUTES,

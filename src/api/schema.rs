@@ -47,6 +47,9 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         "number" => (of("positive"), "The version", "43"),
         "path" => (of("text"), "What the rules of the routing table are matched against", "stations/EDDF"),
         "name" => (of("name"), "The name", "alice"),
+        "id" if route.contains("{bucket}") => {
+            (json!({ "type": "string", "minLength": 1 }), "Everything behind the bucket's slash", "EDDF")
+        }
         "id" => (of("text"), "The number or the name", "7"),
         "order" => (
             of("\"fetch\" | \"pause\" | \"resume\" | \"cancel\" | \"rollback\" | \"finish\" | \"raise\""),

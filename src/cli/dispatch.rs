@@ -2,6 +2,7 @@
 
 use crate::documents;
 use crate::watch;
+use crate::{cache, presence};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -73,6 +74,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
         Command::Document(command) => documents::document(&client()?, command, as_json).await,
         Command::Route(command) => documents::route(&client()?, command, as_json).await,
+        Command::Presence(command) => presence::presence(&client()?, command, as_json).await,
+        Command::Cache(options) => cache::cache(&client()?, options).await,
         Command::Task(command) => tasks::task(&client()?, command, as_json).await,
         Command::Programs => tasks::programs(&client()?, as_json).await,
         Command::Load(options) => load::load(&client()?, options, as_json).await,
@@ -90,10 +93,12 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         }
         Command::Paths(options) => place::paths(options, as_json),
         Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
-        Command::Completions { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::without_help(), "ringfort", &mut script);
-            output::raw(&script).map_err(|error| Failure::io("standard output", &error))
-        }
+        Command::Completions { shell } => completions(*shell),
     }
+}
+
+fn completions(shell: clap_complete::Shell) -> Done {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::without_help(), "ringfort", &mut script);
+    output::raw(&script).map_err(|error| Failure::io("standard output", &error))
 }

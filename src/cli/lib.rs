@@ -15,6 +15,7 @@ pub mod backup;
 pub mod bucket;
 pub mod bundle;
 pub mod ca;
+pub mod cache;
 pub mod client;
 pub mod cluster;
 pub mod connect;
@@ -33,6 +34,7 @@ pub mod logs;
 pub mod output;
 pub mod place;
 pub mod plan;
+pub mod presence;
 pub mod prompt;
 pub mod recover;
 pub mod rescue;
@@ -113,7 +115,7 @@ impl Global {
 }
 
 /// Commands by purpose. Help shows them so.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Run",
         &["install", "uninstall", "run", "dev", "config", "claim-code", "paths", "completions", "manual", "version"],
@@ -137,6 +139,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ),
     ("Data", &["bucket", "kv", "watch", "import", "source", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
+    ("Presence and cache", &["presence", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update"]),
@@ -268,6 +271,11 @@ pub enum Command {
     /// The table that says where requests of devices go
     #[command(subcommand)]
     Route(documents::RouteCommand),
+    /// Which devices are online, and at which machine
+    #[command(subcommand)]
+    Presence(presence::PresenceCommand),
+    /// Print a cached result; on a miss, compute it with a command
+    Cache(cache::CacheArguments),
     /// Run a command on one machine at a time; another takes over if it fails
     Alone(alone::AloneArguments),
     /// Jobs that run by a schedule, once for the whole cluster

@@ -30,6 +30,7 @@ pub mod logs;
 pub mod members;
 pub mod overview;
 pub mod page;
+pub mod presence;
 pub mod rescue;
 pub mod ring;
 pub mod settings;
@@ -126,6 +127,7 @@ static ROUTES: &[Route] = &[
     }),
     Route::new("POST", data::KEEP, Need::Data, "Keep one of several values", || post(data::edit::keep)),
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
+    Route::new("GET", presence::PATH, Need::ReadData, "Who is online", || get(presence::show)),
     Route::new("GET", documents::LIST, Need::ReadData, "All documents", || get(documents::list)),
     Route::new("POST", documents::LIST, Need::Data, "Make a document", || post(documents::make)),
     Route::new("GET", documents::ONE, Need::ReadData, "A document's versions, a diff and an editor", || {

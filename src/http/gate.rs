@@ -198,7 +198,9 @@ fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => None,
         StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED => None,
         // Whether there is a value is a question like another.
-        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version") => None,
+        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss") => None,
+        // Ordinary steps of a computation for the cache.
+        _ if matches!(code, "still_computing" | "sources_changed") => None,
         status if status.is_server_error() => Some(Fault::Ours),
         _ => Some(Fault::Theirs),
     }

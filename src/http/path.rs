@@ -27,6 +27,14 @@ pub fn bucket_and_key_of_where(path: &str) -> Result<(String, Key), Problem> {
     split(path.strip_prefix(WHERE).unwrap_or_default())
 }
 
+/// Those of any `/v1/…/{bucket}/{key}`.
+///
+/// # Errors
+/// A 400 or 414.
+pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
+    split(path.splitn(4, '/').nth(3).unwrap_or_default())
+}
+
 fn split(rest: &str) -> Result<(String, Key), Problem> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
     let key = Key::new(decode(key)?).map_err(ringfort_node::error::NodeError::from)?;

@@ -17,6 +17,14 @@ impl Query {
     /// # Errors
     /// A 400 for a name that is not in `known`, twice the same name, or a bad escape.
     pub fn parse(uri: &Uri, known: &[&str]) -> Result<Self, Problem> {
+        Self::parse_with_list(uri, known, "")
+    }
+
+    /// The same where one of the known names may be repeated.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub fn parse_with_list(uri: &Uri, known: &[&str], list: &str) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -25,7 +33,7 @@ impl Query {
                 let detail = format!("`{}` is not a parameter here; known: {known}", name.escape_default());
                 return Err(Problem::bad_request("unknown_parameter", detail));
             }
-            if parameters.iter().any(|(given, _)| given == name) {
+            if name != list && parameters.iter().any(|(given, _)| given == name) {
                 return Err(Problem::bad_request("repeated_parameter", format!("`{name}` is given twice")));
             }
             parameters.push((name.to_owned(), decode(value)?));
@@ -37,6 +45,11 @@ impl Query {
     #[must_use]
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         self.0.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_slice())
+    }
+
+    /// The bytes of each repetition of a parameter.
+    pub fn all<'q>(&'q self, name: &'q str) -> impl Iterator<Item = &'q [u8]> {
+        self.0.iter().filter(move |(given, _)| given == name).map(|(_, value)| value.as_slice())
     }
 
     /// A parameter's text.

@@ -39,7 +39,7 @@ pub fn check(caller: &Caller, touches: Touches, uri: &Uri) -> Result<(), Problem
         Touches::Nothing | Touches::Each => (true, ""),
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
-            let (bucket, key) = path::bucket_and_key(uri.path())?;
+            let (bucket, key) = path::bucket_and_id(uri.path())?;
             (caller.reaches(&bucket, key.as_bytes()), "this key is outside")
         }
         Touches::Keys => {

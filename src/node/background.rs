@@ -3,6 +3,7 @@
 use crate::control::Control;
 use crate::documents::DocumentService;
 use crate::kv::backup::Backups;
+use crate::presence::Presence;
 use crate::tasks::TaskService;
 use crate::{Node, worker};
 
@@ -22,6 +23,7 @@ pub fn keep_all(node: &Node) {
     kept("updates", node, Node::keep_updates);
     kept("tasks", node.tasks(), TaskService::run);
     kept("documents", node.documents(), DocumentService::run);
+    kept("presence", node.presence(), Presence::run);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }

@@ -13,6 +13,7 @@ use tokio::sync::watch::Sender as WatchSender;
 use crate::access::certificate::Authority;
 use crate::access::refusals::Refusals;
 use crate::access::session::SignIns;
+use crate::cache::Cache;
 use crate::cluster::clock::WallClock;
 use crate::cluster::handle::Cluster;
 use crate::cluster::handoff::Pace;
@@ -41,6 +42,7 @@ use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
+use crate::presence::Presence;
 use crate::settings::{ReloadRequest, Settings};
 use crate::sources::Sources;
 use crate::stopping::Stopping;
@@ -60,6 +62,7 @@ use ringfort_store::roots::{Files, Roots};
 
 pub mod access;
 pub mod background;
+pub mod cache;
 pub mod cluster;
 pub mod control;
 pub mod diagnostics;
@@ -68,6 +71,7 @@ pub mod documents;
 pub mod error;
 pub mod kv;
 pub mod open;
+pub mod presence;
 pub mod settings;
 pub mod sources;
 mod stopping;
@@ -106,6 +110,8 @@ struct Inner {
     watches: Arc<Watches>,
     topics: Topics,
     backups: Arc<Backups>,
+    cache: Cache,
+    presence: Arc<Presence>,
     stopping: Stopping,
     upkeep: Upkeep,
     clock: WallClock,
@@ -244,6 +250,16 @@ impl Node {
     #[must_use]
     pub fn backups(&self) -> &Arc<Backups> {
         &self.0.backups
+    }
+
+    #[must_use]
+    pub fn cache(&self) -> &Cache {
+        &self.0.cache
+    }
+
+    #[must_use]
+    pub fn presence(&self) -> &Arc<Presence> {
+        &self.0.presence
     }
 
     /// This node's copy of the control state.

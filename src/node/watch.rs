@@ -24,6 +24,7 @@ use ringfort_proto::watch::audience::Audience;
 
 mod driver;
 pub mod event;
+mod relay;
 pub mod subscription;
 pub mod waiter;
 

@@ -286,6 +286,10 @@ pub enum Command {
     RaiseLevel(Format),
     Document(DocumentCommand),
     Source(SourceCommand),
+    /// Adds the internal bucket that holds who is present in this one.
+    StartPresence {
+        bucket: String,
+    },
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -475,6 +479,7 @@ impl State {
             Command::RaiseLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
             Command::Source(command) => self.apply_to_sources(command),
+            Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

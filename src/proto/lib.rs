@@ -9,6 +9,7 @@
 //! same code with a simulated network, disk and clock.
 
 pub mod access;
+pub mod cache;
 pub mod cluster;
 pub mod control;
 pub mod diagnostics;
@@ -16,6 +17,7 @@ pub mod documents;
 pub mod kv;
 pub mod message;
 pub mod mutant;
+pub mod presence;
 pub mod sources;
 pub mod tasks;
 pub mod watch;

@@ -8,6 +8,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
 use crate::cluster::merkle::Leaves;
@@ -235,6 +236,16 @@ pub enum Request {
         bucket: BucketId,
         after: Option<Cursor>,
     },
+    /// About the computation of a cached result. Needs format level 1.
+    Lease {
+        job: Job,
+        ask: Ask,
+    },
+    /// Your row of this present id was removed. Needs format level 1.
+    SignedOff {
+        bucket: BucketId,
+        id: String,
+    },
 }
 
 /// A question.
@@ -332,6 +343,8 @@ pub enum Response {
     /// In the order of [`Request::Merges`].
     Merged(Vec<Merged>),
     Changes(Box<Page>),
+    /// Whether it was free.
+    Lease(bool),
 }
 
 /// An answer.
@@ -489,6 +502,8 @@ impl RequestFrame {
             | Request::Diagnosis(_)
             | Request::Task(_)
             | Request::Changes { .. }
+            | Request::Lease { .. }
+            | Request::SignedOff { .. }
             | Request::Merges(_) => None,
         }
     }

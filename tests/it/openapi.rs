@@ -91,6 +91,7 @@ async fn answers_are_what_the_document_says() {
         ("POST", "/v1/tasks/airports/run", json!({})),
         ("POST", "/v1/tasks/airports/take?as=1.10000.worker&wait=9s", json!({})),
         ("POST", "/v1/tasks/airports/done", json!({ "fence": 1, "outcome": "ok" })),
+        ("PUT", "/v1/presence/airports/1", json!({ "firmware": 2 })),
         ("PUT", "/v1/documents/airports", json!({ "open": true })),
         ("PUT", "/v1/routes", json!({ "rules": [{ "path": "/*", "to": "bucket:airports" }] })),
         (

@@ -27,11 +27,12 @@ use ringfort_base::rng;
 use ringfort_base::time;
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_proto::cluster::durability::DurablePositions;
+use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Notice, Request, RequestFrame, ResponseFrame};
+use ringfort_proto::message::{Notice, Request, RequestFrame, Response, ResponseFrame};
 use ringfort_proto::tasks::schedule;
 use ringfort_store::marks::MarksFile;
 
@@ -195,6 +196,27 @@ impl Cluster {
                 }
             }
         })
+    }
+
+    /// Sends a request that concerns no partition; none without an answer.
+    pub(crate) async fn request(self: &Arc<Self>, to: NodeId, request: Request, within: Duration) -> Option<Response> {
+        let (view, steady_ms, left_ms) = (self.control.view().index, time::steady_ms().0, time::millis(within));
+        let frame = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request };
+        Some(self.ask(to, Lane::Requests, frame.encode(), within).await.ok()?.response)
+    }
+
+    /// Whether a node is this one, or not known to have failed or stopped.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        node == self.who.node
+            || self.sight.borrow().get(&node).is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
+    }
+
+    /// The owners of a place that are up, in the same order on all nodes.
+    pub(crate) fn live_owners(&self, place: &IndexKey) -> Vec<NodeId> {
+        let view = self.control.view();
+        let owners =
+            view.bucket(place.bucket()).map(|known| view.assignment(place.partition()).write_owners(known.numbers));
+        owners.into_iter().flatten().filter(|node| self.is_up(*node)).collect()
     }
 
     pub(crate) fn say(&self, to: NodeId, word: &Notice) {

@@ -224,6 +224,8 @@ impl Node {
         gauges.extend(self.documents().gauges());
         gauges.extend(self.sources().gauges());
         gauges.extend(self.watches().gauges());
+        gauges.extend(self.cache().gauges());
+        gauges.extend(self.presence().gauges());
         self.0.telemetry.prometheus(&gauges)
     }
 }

@@ -12,6 +12,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use ringfort_base::time;
+use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{Depth, Way};
 
 pub(crate) mod here;
@@ -75,6 +76,27 @@ impl Keys {
     ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
         let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Whole).await
+    }
+
+    /// Shows whole objects in order, deleted ones too, until `visit` returns false. `step` are fetched at a time.
+    pub(crate) async fn visit_objects(
+        &self,
+        bucket: BucketId,
+        range: Range,
+        step: usize,
+        mut visit: impl FnMut(&[u8], &Object) -> bool,
+    ) -> Result<(), NodeError> {
+        let mut walk = Walk::new(self, bucket, range, Depth::Whole, step, Arc::new(self.0.permits.list_turn().await?));
+        loop {
+            match walk.ready() {
+                Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
+                Ready::Entry(_) | Ready::End => return Ok(()),
+                Ready::Wanting => {
+                    walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?;
+                    walk.widen();
+                }
+            }
+        }
     }
 
     pub(crate) async fn list_bucket(

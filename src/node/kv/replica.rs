@@ -43,6 +43,18 @@ fn spans_partitions(request: &Request) -> bool {
     matches!(request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_) | Request::Changes { .. })
 }
 
+/// Whether a request is answered also by a node that does not serve.
+fn is_about_no_data(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Remember
+            | Request::Diagnosis(_)
+            | Request::Task(_)
+            | Request::Lease { .. }
+            | Request::SignedOff { .. }
+    )
+}
+
 impl Node {
     /// Answers a question of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
@@ -72,16 +84,25 @@ impl Node {
         self.0.store.floor(partition)
     }
 
+    async fn respond_in_any_state(&self, from: NodeId, request: Request) -> Response {
+        if let Request::Diagnosis(request) = request {
+            Response::Diagnosis(Box::new(self.find(from, *request).await))
+        } else if let Request::Task(request) = request {
+            Response::Task(Box::new(self.tasks().answer(*request).await))
+        } else if let Request::Lease { job, ask } = request {
+            Response::Lease(self.cache().answer(job, ask).await)
+        } else if let Request::SignedOff { bucket, id } = request {
+            self.presence().doubt(bucket, &id);
+            Response::Received
+        } else {
+            self.remembered(from)
+        }
+    }
+
     /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
     async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
-        if question.request == Request::Remember {
-            return self.remembered(from);
-        }
-        if let Request::Diagnosis(request) = question.request {
-            return Response::Diagnosis(Box::new(Box::pin(self.find(from, *request)).await));
-        }
-        if let Request::Task(request) = question.request {
-            return Response::Task(Box::new(Box::pin(self.tasks().answer(*request)).await));
+        if is_about_no_data(&question.request) {
+            return Box::pin(self.respond_in_any_state(from, question.request)).await;
         }
         let partition = question.partition();
         if partition.is_none() && !spans_partitions(&question.request) {
@@ -134,8 +155,11 @@ impl Node {
             }
             Request::DigestsOf { partition, places } => self.tell_digests_of(&view, partition, places),
             Request::Changes { bucket, after } => Box::pin(self.keys().tell_changes(from, bucket, after)).await,
-            Request::Remember => self.remembered(from),
-            Request::Diagnosis(_) | Request::Task(_) => Response::Refused(Why::NotYet),
+            Request::Remember
+            | Request::Diagnosis(_)
+            | Request::Task(_)
+            | Request::Lease { .. }
+            | Request::SignedOff { .. } => Response::Refused(Why::NotYet),
             Request::Tombstones { partition, floor, tombstones } => {
                 Box::pin(self.tell_agreed(&view, partition, floor, tombstones)).await
             }

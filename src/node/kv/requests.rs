@@ -21,7 +21,7 @@ use ringfort_base::{checksum, rng, time};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::causal::token;
+use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
@@ -176,6 +176,25 @@ impl Keys {
         let place = IndexKey::new(bucket.id, key);
         let update = self.update_of(bucket, &place, action, WriteOptions::default())?;
         self.write(view, WriteRequest::new(place, update, None)).await.map(drop)
+    }
+
+    /// Replaces some siblings of a key in a bucket that no request can name.
+    pub(crate) async fn replace_internal(
+        &self,
+        bucket: &str,
+        place: &IndexKey,
+        action: Action,
+        replaced: Context,
+    ) -> Result<(), NodeError> {
+        let view = self.view();
+        let bucket = view.state.buckets.get(bucket).ok_or_else(|| bucket_gone(place))?;
+        let update = Update {
+            basis: Basis::Read(Some(replaced)),
+            ..self.update_of(bucket, place, action, WriteOptions::default())?
+        };
+        self.write(&view, WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, None) })
+            .await
+            .map(drop)
     }
 
     /// Reads a value of a bucket that no request can name.

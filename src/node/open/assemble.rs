@@ -5,6 +5,7 @@ use crate::access::certificate::Authority;
 use crate::access::departure;
 use crate::access::refusals::Refusals;
 use crate::access::session::SignIns;
+use crate::cache::Cache;
 use crate::cluster::clock::WallClock;
 use crate::cluster::durability::DurabilityState;
 use crate::cluster::handle::Cluster;
@@ -20,6 +21,7 @@ use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
+use crate::presence::Presence;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -100,6 +102,14 @@ pub(super) fn assemble(
         stopping.clone(),
     ));
     Ok(Node(Arc::new(Inner {
+        cache: Cache::new(control.clone(), cluster.clone(), keys.clone()),
+        presence: Arc::new(Presence::new(
+            control.clone(),
+            cluster.clone(),
+            keys.clone(),
+            watches.clone(),
+            stopping.clone(),
+        )),
         identity,
         authority,
         store,

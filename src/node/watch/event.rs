@@ -22,6 +22,10 @@ pub struct Change {
     pub values: usize,
     /// The content type, coding and body of a single value that is not too large.
     pub value: Option<(String, String, Blob)>,
+    /// The bodies of several values that are not too large together.
+    pub siblings: Vec<Blob>,
+    /// It is about a present id, not about a stored key.
+    pub is_presence: bool,
 }
 
 #[derive(Serialize, Default)]
@@ -37,6 +41,8 @@ struct Json<'c> {
     expires: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<usize>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    presence: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'c str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,11 +64,15 @@ impl Change {
             .filter_map(|one| Some((one, one.live(now_ms)?)))
             .collect();
         let single = live.first().filter(|(_, (_, body))| live.len() == 1 && body.0.len() <= VALUE_BYTES_MAX);
+        let size = live.iter().map(|(_, (_, body))| body.0.len()).sum();
+        let several = live.iter().filter(|_| live.len() > 1 && size <= VALUE_BYTES_MAX);
         Self {
             key,
+            siblings: several.map(|(_, (_, body))| (*body).clone()).collect(),
+            is_presence: false,
             etag: object.filter(|_| !live.is_empty()).map(|object| object.etag(now_ms)),
             expires_ms: live.iter().filter_map(|(one, _)| one.expires_ms).min(),
-            size: live.iter().map(|(_, (_, body))| body.0.len()).sum(),
+            size,
             values: live.len(),
             value: single.map(|(one, (content_type, body))| {
                 ((*content_type).to_owned(), one.coding().to_owned(), (*body).clone())
@@ -71,7 +81,11 @@ impl Change {
     }
 
     pub(super) fn bytes_about(&self) -> usize {
-        320 + 2 * self.key.len() + self.value.as_ref().map_or(0, |(_, _, body)| body.0.len())
+        320 + 2 * self.key.len() + self.bodies().map(|body| body.0.len()).sum::<usize>()
+    }
+
+    pub(crate) fn bodies(&self) -> impl Iterator<Item = &Blob> {
+        self.value.iter().map(|(_, _, body)| body).chain(&self.siblings)
     }
 
     /// One line of JSON. A value is `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
@@ -86,6 +100,7 @@ impl Change {
             size: self.size,
             expires: self.expires_ms.map(time::rfc3339),
             siblings: Some(self.values).filter(|values| *values > 1),
+            presence: self.is_presence,
             ..Json::default()
         };
         if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {

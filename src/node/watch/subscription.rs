@@ -52,6 +52,18 @@ pub struct Subscription {
 }
 
 impl Watches {
+    /// All changes of an internal bucket. It does not go on after that bucket's removal.
+    pub(crate) fn follow(self: &Arc<Self>, bucket: BucketId) -> Result<Subscription, NodeError> {
+        let mut subscription = Subscription {
+            watches: Arc::clone(self),
+            bucket: String::new(),
+            prefix: Vec::new(),
+            joined: None,
+            seen: None,
+        };
+        subscription.join(bucket).map(|()| subscription)
+    }
+
     /// The first event is a reset, unless the stream can go on behind `after`.
     ///
     /// # Errors

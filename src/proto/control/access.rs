@@ -42,6 +42,7 @@ impl State {
             | Command::Recovered { .. }
             | Command::Update(_)
             | Command::Task(_)
+            | Command::StartPresence { .. }
             | Command::Document(_)
             | Command::Source(_)
             | Command::RaiseLevel(_)

@@ -59,6 +59,7 @@ impl Command {
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
+            Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
             Self::RaiseLevel(format) => {
@@ -99,6 +100,7 @@ impl Command {
             | Self::Note
             | Self::Update(_)
             | Self::Task(_)
+            | Self::StartPresence { .. }
             | Self::Document(_)
             | Self::Source(_)
             | Self::RaiseLevel(_) => false,

@@ -1,9 +1,11 @@
 //! Applies the commands that change buckets.
 
 use crate::cluster::ring::numbers::Numbers;
+use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Refused, State};
-use crate::kv::bucket::Definition;
+use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
+use crate::presence;
 
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
@@ -50,6 +52,22 @@ impl State {
         self.buckets.insert(name, Bucket { id, definition, numbers, columns: Vec::new() });
     }
 
+    pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
+        let Some(known) = self.buckets.get(&bucket) else {
+            return Err(Refused::NotFound { what: "bucket", name: bucket });
+        };
+        let (rows, max) = (presence::rows_bucket(known.id), presence::BUCKETS_MAX);
+        if self.buckets.contains_key(&rows) {
+            return Ok(Applied::Unchanged);
+        }
+        if self.buckets.keys().filter_map(|name| presence::bucket_of_rows(name)).count() >= max {
+            return Err(Reason::Full
+                .because(format!("{max} buckets have presence already, which is the most; use one of them")));
+        }
+        self.add_bucket(rows, Definition { kind: Kind::Siblings, ..Definition::default() });
+        Ok(Applied::Made)
+    }
+
     pub(super) fn set_columns(&mut self, bucket: String, columns: Vec<String>) -> Result<Applied, Refused> {
         match self.buckets.get_mut(&bucket) {
             Some(known) if known.columns == columns => Ok(Applied::Unchanged),
@@ -64,7 +82,8 @@ impl State {
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
         self.check_no_source_fills(&name)?;
         match self.buckets.remove(&name) {
-            Some(_) => {
+            Some(removed) => {
+                self.buckets.remove(&presence::rows_bucket(removed.id));
                 // It may have been the one that a transition waited for.
                 let numbers = self.numbers();
                 self.layout.advance(&numbers);

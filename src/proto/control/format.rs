@@ -62,6 +62,7 @@ impl Command {
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
             Self::Document(_) | Self::Source(_) => Level::ONE,
+            Self::StartPresence { .. } => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }
             | Self::AddFirstUser { user: User { scopes, .. }, .. }

@@ -140,6 +140,8 @@ impl House {
             assert!(answer.status < 300, "{answer:?}");
         }
         for (path, document) in [
+            ("presence/airports/EDDF?ttl=1h", json!({ "note": "<script>alert(1)</script>".repeat(9) })),
+            ("presence/types/meter-1?ttl=1h", json!(1)),
             ("documents/tariff", json!({ "cents": 29, "note": "<script>alert(1)</script>" })),
             ("documents/tariff", json!({ "cents": 31 })),
             ("documents/tariff?from=2099-01-04T01:00:00Z", json!({ "cents": 34, "night": [22, 6] })),

@@ -58,6 +58,8 @@ const PAGES: &[(&str, &str)] = &[
     ("key-edit-fields", "/data/airports/key?k=EDDF&edit=0"),
     ("key-merge", "/data/shared/key?k=argued&edit=1"),
     ("key-absent", "/data/shared/key?k=never-written"),
+    ("presence", "/presence"),
+    ("presence-none-found", "/presence?bucket=airports&prefix=nobody"),
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),

@@ -52,9 +52,21 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
+    call(&owner, "PUT", "/v1/buckets/online", &[], "{}").await;
+    let of_devices = [("PUT", "/v1/presence/online/a", 200), ("GET", "/v1/cache/online/a", 404)];
+    for (method, path, _) in of_devices {
+        assert_eq!(
+            call(&owner, method, path, &[], "").await.problem(),
+            (409, "update_not_finished".to_owned()),
+            "{path}"
+        );
+    }
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;
+    for (method, path, status) in of_devices {
+        assert_eq!(call(&owner, method, path, &[], "").await.status, status, "{path}");
+    }
     for (method, path, body) in features {
         assert_eq!(call(&owner, method, path, &[], body.to_owned()).await.status, 201, "{path}");
     }

@@ -171,6 +171,7 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Diagnosis(_)
             | Response::Merged(_)
             | Response::Changes(_)
+            | Response::Lease(_)
             | Response::Task(_) => return None,
         }
     }

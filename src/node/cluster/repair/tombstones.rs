@@ -179,6 +179,7 @@ impl Node {
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
                 | Response::Changes(_)
+                | Response::Lease(_)
                 | Response::Task(_) => {
                     // The next try has to go higher than one that came to nothing.
                     node.0.store.raise_floor(partition, answer.floor);

@@ -301,6 +301,7 @@ impl Run {
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
                 | Response::Changes(_)
+                | Response::Lease(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -1,0 +1,237 @@
+//! `/v1/cache`: results that hold while their sources are unchanged, and that one caller computes for all.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use serde_json::{Value, json};
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::{describe, kv, schema};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, etag, long_poll, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::cache::{Found, Lookup};
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::{Receipt, WriteOptions};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::cache::{CONTENT_TYPE_BYTES_MAX, LEASE_MS, SOURCES_MAX};
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::kv::object::{Action, check_content_type};
+
+const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
+const ONE: &str = "/v1/cache/{bucket}/{*id}";
+/// Long enough to outlast a caller that died with its ticket.
+const WAIT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "GET",
+                ONE,
+                Need::ReadValues,
+                "A result of unchanged sources, or a ticket to compute it",
+                || routing::get(read),
+            )
+            .touching(Touches::Key),
+            describe_read,
+        ),
+        Endpoint::new(
+            Route::new("PUT", ONE, Need::WriteValues, "Store the result of a ticket", || routing::put(write))
+                .touching(Touches::Key),
+            describe_write,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE, Need::WriteValues, "Give a ticket back; without one, drop the result", || {
+                routing::delete(remove)
+            })
+            .touching(Touches::Key),
+            || described(vec![ticket_header()], &[(204, "Done", Content::Nothing), UNKNOWN]),
+        ),
+    ],
+    schemas: "",
+};
+
+const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
+
+/// Every method takes the parameters of all, so that a client needs only one URL.
+fn query(uri: &Uri) -> Result<Query, Problem> {
+    Query::parse_with_list(uri, &["of", "wait", "ttl"], "of")
+}
+
+fn source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
+    let mut parts = given.splitn(2, |byte| *byte == b'/');
+    let bucket =
+        parts.next().and_then(|name| std::str::from_utf8(name).ok()).filter(|name| check_bucket_name(name).is_ok());
+    let key = parts.next().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    let bad =
+        || Problem::bad_request("bad_parameter", "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source");
+    bucket.zip(key).map(|(bucket, key)| (bucket.to_owned(), key.to_vec())).ok_or_else(bad)
+}
+
+fn answer(lookup: &Lookup, request: &HeaderMap) -> Response {
+    let miss = |detail| Problem::new(StatusCode::NOT_FOUND, "cache_miss", detail);
+    match lookup {
+        Lookup::Hit(_, etag) if etag::is_known(request, etag.as_bytes()) => {
+            (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
+        }
+        Lookup::Hit(found, etag) => {
+            ([(header::ETAG, etag)], kv::harmless(&found.content_type, &found.coding, &found.body)).into_response()
+        }
+        Lookup::Miss(None) => miss("there is no current result, and this token may not store one").into_response(),
+        Lookup::Miss(Some(ticket)) => {
+            let mut problem = miss(
+                "there is no current result; read the sources now, compute it, and PUT it here with the header Ringfort-Ticket",
+            );
+            problem.members.insert("ticket".to_owned(), ticket.as_str().into());
+            ([(TICKET, ticket)], problem).into_response()
+        }
+        Lookup::Computing(_) => {
+            let problem = Problem::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "still_computing",
+                "another caller computes this result; ask again",
+            );
+            Problem { retry_after_s: Some(1), ..problem }.into_response()
+        }
+    }
+}
+
+async fn read(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let (result, query) = (path::bucket_and_id(uri.path())?, query(&uri)?);
+    let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT));
+    // Now, so that nobody computes a result that its PUT would refuse.
+    query.ttl_ms("ttl")?;
+    let sources = query.all("of").map(source).collect::<Result<_, _>>()?;
+    let question = node.cache().question(&caller, result, sources).await?;
+    let lookup = node.cache().look_up(&question).await?;
+    let now = answer(&lookup, &headers);
+    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(now) };
+    Ok(long_poll::answer(&node.clone(), now, async move {
+        let lookup = tokio::select! {
+            lookup = node.cache().wait(&question, job, wait) => lookup?,
+            dismissed = node.watches().dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
+        };
+        node.control().recheck(&caller)?;
+        Ok(answer(&lookup, &headers))
+    }))
+}
+
+async fn write(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Receipt>, Problem> {
+    let (result, ttl_ms) = (path::bucket_and_id(uri.path())?, query(&uri)?.ttl_ms("ttl")?);
+    let Some(ticket) = kv::text(&headers, &TICKET)? else {
+        let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
+        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
+    };
+    let content_type = kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default().to_owned();
+    if content_type.len() > CONTENT_TYPE_BYTES_MAX {
+        let detail =
+            format!("the content type of a result has at most {CONTENT_TYPE_BYTES_MAX} bytes; nothing was changed");
+        return Err(Problem::bad_request("bad_header", detail));
+    }
+    check_content_type(&content_type).map_err(NodeError::from)?;
+    let coding = kv::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
+    let redeemed = node.cache().redeem(&caller, result, ticket).await?;
+    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let stored =
+        node.cache().store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
+    let changed = "a source has changed since the ticket was given; nothing was stored; ask again";
+    stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
+}
+
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, Problem> {
+    let ((bucket, id), _known) = (path::bucket_and_id(uri.path())?, query(&uri)?);
+    match kv::text(&headers, &TICKET)? {
+        Some(ticket) => node.cache().give_back(node.cache().redeem(&caller, (bucket, id), ticket).await?).await,
+        None => drop(node.keys().put(&bucket, id, Action::Delete, WriteOptions::default()).await?),
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn ticket_header() -> Value {
+    describe::header("Ringfort-Ticket", "From the GET that missed", describe::text(12 * 1024), "AQEG")
+}
+
+fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+    let refusals = [
+        (400, "The id, a parameter or a header is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (409, "An update is not finished", Content::Problem),
+        (414, "The id is longer than 1 KiB", Content::Problem),
+        (422, "A parameter is out of range, or the ticket is not for this result", Content::Problem),
+    ];
+    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+}
+
+fn describe_read() -> Described {
+    let sources = json!({ "type": "array", "maxItems": SOURCES_MAX, "items": { "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" } });
+    let parameters = vec![
+        describe::query("of", "A source as BUCKET/KEY; repeat it for each", sources, json!(["airports/EDDM"])),
+        describe::query(
+            "wait",
+            "How long to wait for another caller's result, up to 5m [default: 45s]",
+            schema::of("duration"),
+            "1s",
+        ),
+        describe::header(
+            "If-None-Match",
+            "The ETag that the client has",
+            describe::text(4096),
+            "\"5d41402abc4b2a76b9719d911017c592\"",
+        ),
+    ];
+    let responses = [
+        (200, "The result; its sources are unchanged", Content::Stored),
+        (304, "The result is still the one with this ETag", Content::Nothing),
+        (
+            404,
+            "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no such bucket",
+            Content::Problem,
+        ),
+        (503, "`still_computing`: the wait is over; or the node cannot answer now", Content::Problem),
+    ];
+    described(parameters, &responses)
+}
+
+fn describe_write() -> Described {
+    let ttl = describe::query("ttl", "Time to live [default: the bucket's]", schema::of("duration"), "1h");
+    let responses = [
+        (200, "On disk", Content::Json("Receipt")),
+        (408, "The body came too slowly", Content::Problem),
+        (409, "`sources_changed`: nothing was stored", Content::Problem),
+        (413, "The result is larger than 1 MiB", Content::Problem),
+        (428, "The ticket is missing", Content::Problem),
+        UNKNOWN,
+        (507, "The disk is full; nothing was stored", Content::Problem),
+    ];
+    let result = json!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
+    let body = describe::body(false, &[("application/octet-stream", result, json!("hello"))]);
+    Described { body, ..described(vec![ticket_header(), ttl], &responses) }
+}

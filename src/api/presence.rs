@@ -1,0 +1,174 @@
+//! `/v1/presence`: which ids are online.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::{Extension, Json, routing};
+use serde_json::{Value, json};
+
+use crate::describe::{Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::{describe, schema};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::presence::view::{Listing, Present};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::presence::{ID_BYTES_MAX, TTL_MS_DEFAULT, VALUE_BYTES_MAX};
+
+const ONE: &str = "/v1/presence/{bucket}/{*id}";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("PUT", ONE, Need::WriteValues, "Arrive, or stay for another TTL", || routing::put(renew))
+                .touching(Touches::Key),
+            describe_renew,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE, Need::WriteValues, "Depart at once", || routing::delete(sign_off))
+                .touching(Touches::Key),
+            || described(Vec::new(), &[(204, "It is not present any more", Content::Nothing), UNKNOWN]),
+        ),
+        Endpoint::new(
+            Route::new("GET", ONE, Need::ReadValues, "Whether an id is present, and where", || routing::get(show))
+                .touching(Touches::Key),
+            || {
+                described(
+                    Vec::new(),
+                    &[
+                        (200, "It has not departed", Content::Json("Present")),
+                        (404, "It is not present, or there is no such bucket", Content::Problem),
+                    ],
+                )
+            },
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/presence/{bucket}", Need::ReadValues, "Count and list the present ids", || {
+                routing::get(list)
+            })
+            .touching(Touches::Keys),
+            describe_list,
+        ),
+    ],
+    schemas: r#"
+    Present = { id: text, state: "present" | "unknown", since: time, ttl: text, machines: [text], value?: any, text?: text }
+    PresentIds = { count: count, unknown: count, machines: [{ name: text, count: count }], ids: [Present; ..1000], next: text | null }
+    PresenceReceipt = { id: text, ttl: text, machine: text, written: flag }
+"#,
+};
+
+const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
+
+fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
+    let (bucket, key) = path::bucket_and_id(uri.path())?;
+    let bad = || {
+        Problem::bad_request(
+            "bad_name",
+            format!("an id is UTF-8 text of 1 to {ID_BYTES_MAX} bytes; nothing was changed"),
+        )
+    };
+    Ok((bucket, key.as_text().filter(|id| id.len() <= ID_BYTES_MAX).ok_or_else(bad)?.to_owned()))
+}
+
+async fn renew(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
+    let (bucket, id) = bucket_and_id(&uri)?;
+    let ttl_ms = Query::parse(&uri, &["ttl"])?.ttl_ms("ttl")?.unwrap_or(TTL_MS_DEFAULT);
+    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    if std::str::from_utf8(&sent.bytes).is_err() {
+        return Err(Problem::unprocessable(
+            "out_of_range",
+            "the value of a present id is JSON or UTF-8 text; nothing was changed",
+        ));
+    }
+    let written = node.presence().renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
+    Ok(Json(json!({ "id": id, "ttl": time::short_duration(ttl_ms), "machine": node.who().name, "written": written })))
+}
+
+async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
+    let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
+    node.presence().sign_off(&bucket, &id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
+    let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
+    let absent = || Problem::new(StatusCode::NOT_FOUND, "not_present", "this id is not present");
+    node.presence().get(&bucket, &id).await?.map(Json).ok_or_else(absent)
+}
+
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Problem> {
+    let (bucket, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["prefix", "after", "limit", "count"])?);
+    let limit = query.number("limit")?.unwrap_or(LIST_PAGE_MAX);
+    if !(1..=LIST_PAGE_MAX).contains(&limit) {
+        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
+    }
+    let limit = match query.text("count")? {
+        None | Some("false") => limit,
+        Some("true" | "") => 0,
+        Some(_) => return Err(Problem::bad_request("bad_parameter", "`count` is true or false")),
+    };
+    let (prefix, after) = (query.text("prefix")?.unwrap_or_default(), query.text("after")?.unwrap_or_default());
+    Ok(Json(node.presence().list(&bucket, prefix, after, limit).await?))
+}
+
+fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {
+    let refusals = [
+        (400, "The id or a parameter is not one", Content::Problem),
+        (404, "There is no such bucket", Content::Problem),
+        (414, "The id is far too long", Content::Problem),
+    ];
+    Described { parameters, body: None, responses: [&refusals, responses].concat() }
+}
+
+fn describe_renew() -> Described {
+    let ttl = describe::query(
+        "ttl",
+        "How long it stays without a renewal, from 1s to 24h [default: 90s]",
+        schema::of("duration"),
+        "90s",
+    );
+    let responses = [
+        (
+            200,
+            "It is present. `written` is false for a renewal, which touches no disk",
+            Content::Json("PresenceReceipt"),
+        ),
+        (408, "The body came too slowly", Content::Problem),
+        (409, "A limit is reached, or an update is not finished", Content::Problem),
+        (413, "The value is larger than 1 KiB", Content::Problem),
+        (422, "The TTL is out of range, or the value is not UTF-8", Content::Problem),
+        UNKNOWN,
+        (507, "The disk is full", Content::Problem),
+    ];
+    let body = describe::body(false, &[("application/json", json!({}), json!({ "firmware": "2.1" }))]);
+    Described { body, ..described(vec![ttl], &responses) }
+}
+
+fn describe_list() -> Described {
+    let parameters = vec![
+        describe::query("prefix", "Only ids that begin so", describe::text(ID_BYTES_MAX), "site-7/"),
+        describe::query("after", "`next` of the page before", describe::text(ID_BYTES_MAX), "site-7/meter-1"),
+        describe::query(
+            "limit",
+            "Ids of a page",
+            json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX }),
+            100,
+        ),
+        describe::query("count", "Only count, and list no ids", json!({ "enum": ["true", "false"] }), "true"),
+    ];
+    described(parameters, &[(200, "The count for the prefix, and a page in byte order", Content::Json("PresentIds"))])
+}

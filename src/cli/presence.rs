@@ -1,0 +1,113 @@
+//! `ringfort presence`.
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape, full};
+use crate::output;
+use crate::output::Done;
+use crate::tasks::{print_table, text};
+use crate::transfer::with_query;
+use ringfort_node::presence::view::Present;
+
+#[derive(Subcommand, Debug)]
+pub enum PresenceCommand {
+    /// List the ids that are present
+    #[command(visible_alias = "list")]
+    Ls {
+        /// The bucket
+        bucket: String,
+        /// Only ids that begin so
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Only ids behind this one
+        #[arg(long, value_name = "ID")]
+        after: Option<String>,
+    },
+    /// Print how many ids are present
+    Count {
+        /// The bucket
+        bucket: String,
+        /// Only ids that begin so
+        #[arg(long)]
+        prefix: Option<String>,
+    },
+    /// Show one id; fails if it is not present
+    Show {
+        /// The bucket
+        bucket: String,
+        /// The id
+        id: String,
+    },
+    /// Let an id arrive, or stay for another TTL
+    Put {
+        /// The bucket
+        bucket: String,
+        /// The id
+        id: String,
+        /// JSON or text that others see beside the id
+        value: Option<String>,
+        /// How long it stays without a renewal [default: 90s]
+        #[arg(long)]
+        ttl: Option<String>,
+    },
+    /// Let an id depart at once
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The bucket
+        bucket: String,
+        /// The id
+        id: String,
+    },
+}
+
+fn path_of(parts: &[&String]) -> String {
+    parts.iter().fold("/v1/presence".to_owned(), |path, part| format!("{path}/{}", escape(part.as_bytes())))
+}
+
+fn print_ids(ids: Option<&Value>) -> Done {
+    let row = |it: Present| {
+        let value = it.shown();
+        [it.id, it.state, it.machines.join(", "), it.since, it.ttl, value]
+    };
+    print_table(ids, ["ID", "STATE", "MACHINE", "SINCE", "TTL", "VALUE"], row, "no id is present")
+}
+
+/// Runs `ringfort presence`.
+///
+/// # Errors
+/// Of the node or the way to it.
+pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool) -> Done {
+    let (method, path, body) = match command {
+        PresenceCommand::Ls { bucket, prefix, after } => (
+            Method::GET,
+            with_query(&path_of(&[bucket]), &[("prefix", prefix.as_deref()), ("after", after.as_deref())]),
+            None,
+        ),
+        PresenceCommand::Count { bucket, prefix } => (
+            Method::GET,
+            with_query(&path_of(&[bucket]), &[("prefix", prefix.as_deref()), ("count", Some("true"))]),
+            None,
+        ),
+        PresenceCommand::Show { bucket, id } => (Method::GET, path_of(&[bucket, id]), None),
+        PresenceCommand::Put { bucket, id, value, ttl } => {
+            (Method::PUT, with_query(&path_of(&[bucket, id]), &[("ttl", ttl.as_deref())]), value.clone())
+        }
+        PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
+    };
+    let answer = client.send(method, &path, &[], full(body.unwrap_or_default())).await?.json().await?;
+    let field = |name| answer.get(name).and_then(Value::as_str);
+    match command {
+        PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
+        _ if as_json => output::json(&answer),
+        PresenceCommand::Ls { .. } => {
+            print_ids(answer.get("ids"))?;
+            field("next").inspect(|next| output::note(format_args!("more ids: add --after {next}")));
+        }
+        PresenceCommand::Count { .. } => output::line(text(answer.get("count"))),
+        PresenceCommand::Show { .. } => print_ids(Some(&json!([answer])))?,
+        PresenceCommand::Put { id, .. } => output::note(format_args!("{id} is present for {}", text(field("ttl")))),
+    }
+    Ok(())
+}

@@ -1,0 +1,144 @@
+//! Presence says which ids of a bucket are online.
+//!
+//! 1. The node that gets a renewal notes it in its [`table`], in memory.
+//! 2. An id is a key in an internal `siblings` bucket, with one [`Row`] for each node that holds it. [`plan`] decides each
+//!    write. One read gives all rows of an id, so a move between nodes is never seen as a departure.
+//! 3. Every node watches that bucket and keeps a [`roster`]. It gives counts and events, and finds the rows of lost nodes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::causal::Context;
+use crate::kv::object::{Object, Sibling};
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::{BucketId, NodeId};
+
+pub mod roster;
+pub mod table;
+#[cfg(test)]
+mod tests;
+
+pub const ID_BYTES_MAX: usize = 255;
+pub const VALUE_BYTES_MAX: usize = 1024;
+pub const TTL_MS_MIN: u64 = 1000;
+pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
+pub const TTL_MS_DEFAULT: u64 = 90_000;
+/// Ids of one bucket. Every node keeps all of them in memory.
+pub const IDS_MAX: usize = 500_000;
+/// Buckets with presence. Each takes one of every node's watches.
+pub const BUCKETS_MAX: usize = 16;
+
+/// A node answers a watch once a second, so it may have taken renewals that long after it was last heard.
+const UNHEARD_MS: u64 = 1000;
+const ROWS_BUCKET: &str = "~presence-";
+const VERSION: u8 = 1;
+const SEAL: &[u8] = b"presence";
+
+/// The name of the internal bucket with the rows of a bucket.
+#[must_use]
+pub fn rows_bucket(bucket: BucketId) -> String {
+    format!("{ROWS_BUCKET}{}", bucket.0)
+}
+
+/// Reverses [`rows_bucket`].
+#[must_use]
+pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
+    name.strip_prefix(ROWS_BUCKET)?.parse().ok().map(BucketId)
+}
+
+/// One node's statement that an id is present.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Row {
+    pub node: NodeId,
+    pub ttl_ms: u64,
+    /// Wall milliseconds of the arrival. A move keeps them.
+    pub since_ms: u64,
+    pub value: Blob,
+}
+
+impl Row {
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        codec::seal(VERSION, SEAL, self)
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        codec::unseal(VERSION, SEAL, bytes).ok()
+    }
+
+    /// Equal for rows that differ only in node and time, so that one can renew the other.
+    #[must_use]
+    pub fn digest(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(&self.value.0, self.ttl_ms)
+    }
+
+    fn of(sibling: &Sibling) -> Option<Self> {
+        // Rows have no expiry, so any time will do.
+        Self::decode(&sibling.live(0)?.1.0)
+    }
+
+    #[must_use]
+    pub fn all_of(object: &Object) -> Vec<Self> {
+        object.siblings.iter().filter_map(Self::of).collect()
+    }
+}
+
+/// Since when an id is present, and its value; none without a row.
+#[must_use]
+pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
+    Some((rows.iter().map(|row| row.since_ms).min()?, &rows.last()?.value))
+}
+
+/// Whether a row's time is over. `away_ms` is how long its node has been silent; none while it is up.
+#[must_use]
+pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
+    away_ms.is_some_and(|away_ms| away_ms >= ttl_ms + UNHEARD_MS)
+}
+
+/// What a node wants of an id's rows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Wish {
+    /// The id is present at this row's node.
+    Hold(Row),
+    /// Its time is over at this node.
+    Release(NodeId),
+    /// Rows that are [abandoned](is_abandoned) go.
+    Sweep,
+    /// It has signed off: all rows go.
+    Remove,
+}
+
+/// One write: it replaces these siblings by a row, or by nothing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Write {
+    pub replaces: Context,
+    pub row: Option<Row>,
+}
+
+/// The write that fulfils a wish; none if `stored` does so already. It names the siblings that it replaces, so a row that
+/// another node writes meanwhile stays.
+pub fn plan(stored: &Object, wish: &Wish, away_ms: impl Fn(NodeId) -> Option<u64>) -> Option<Write> {
+    let goes = |old: &Row| match wish {
+        Wish::Hold(new) => old.node == new.node || old.value != new.value || away_ms(old.node).is_some(),
+        Wish::Release(node) => old.node == *node,
+        Wish::Sweep => is_abandoned(old.ttl_ms, away_ms(old.node)),
+        Wish::Remove => true,
+    };
+    let rows = Row::all_of(stored);
+    let row = if let Wish::Hold(new) = wish {
+        let is_stored = rows.iter().any(|old| old.node == new.node && old.ttl_ms == new.ttl_ms);
+        if is_stored && rows.iter().all(|old| old.value == new.value) {
+            return None;
+        }
+        Some(Row { since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms), ..new.clone() })
+    } else if rows.iter().any(goes) {
+        None
+    } else {
+        return None;
+    };
+    let mut replaces = Context::new();
+    // Tombstones go too, or they would pile up beside the rows.
+    let replaced = stored.siblings.iter().filter(|sibling| Row::of(sibling).is_none_or(|old| goes(&old)));
+    replaced.for_each(|sibling| replaces.add(sibling.dot));
+    Some(Write { replaces, row })
+}

@@ -1,0 +1,85 @@
+//! One node's copy of who is present in a bucket, without the values.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use smallvec::SmallVec;
+
+use super::{Row, fold, is_abandoned};
+use ringfort_base::id::NodeId;
+
+#[derive(Debug)]
+struct Seen {
+    version: u64,
+    /// Each with the TTL of its row.
+    nodes: SmallVec<[(NodeId, u64); 1]>,
+}
+
+/// How many ids are present.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Count {
+    pub ids: u64,
+    /// Those among them whose nodes are all away.
+    pub unknown: u64,
+    /// An id that renews at several nodes counts at each.
+    pub by_node: BTreeMap<NodeId, u64>,
+}
+
+#[derive(Debug, Default)]
+pub struct Roster {
+    ids: BTreeMap<Box<str>, Seen>,
+    rows_by_node: BTreeMap<NodeId, usize>,
+}
+
+/// Changes with an arrival and with the value, but not with a move.
+#[must_use]
+pub fn version(rows: &[Row]) -> Option<u64> {
+    fold(rows).map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
+}
+
+impl Roster {
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.ids.len()
+    }
+
+    #[must_use]
+    pub fn has(&self, id: &str) -> bool {
+        self.ids.contains_key(id)
+    }
+
+    /// Takes the rows of an id after a change, and returns whether watchers must hear of it. The departure of an id that
+    /// was never here counts: a client may have read it between two changes that came as one.
+    pub fn update(&mut self, id: &str, rows: &[Row]) -> bool {
+        let old = self.ids.remove(id);
+        for (node, _) in old.iter().flat_map(|old| &old.nodes) {
+            self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);
+        }
+        let Some(version) = version(rows) else { return true };
+        rows.iter().for_each(|row| *self.rows_by_node.entry(row.node).or_default() += 1);
+        self.ids.insert(id.into(), Seen { version, nodes: rows.iter().map(|row| (row.node, row.ttl_ms)).collect() });
+        old.is_none_or(|old| old.version != version)
+    }
+
+    pub fn count(&self, prefix: &str, is_up: impl Fn(NodeId) -> bool) -> Count {
+        let from_prefix = self.ids.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let mut count = Count::default();
+        for (_, seen) in from_prefix.take_while(|(id, _)| id.starts_with(prefix)) {
+            count.ids += 1;
+            count.unknown += u64::from(!seen.nodes.iter().any(|(node, _)| is_up(*node)));
+            seen.nodes.iter().for_each(|(node, _)| *count.by_node.entry(*node).or_default() += 1);
+        }
+        count
+    }
+
+    /// The ids with a row that is [abandoned](is_abandoned).
+    pub fn abandoned(&self, away_ms: impl Fn(NodeId) -> Option<u64>) -> Vec<Box<str>> {
+        let holders = self.rows_by_node.iter().filter(|(_, rows)| **rows > 0);
+        let away: BTreeMap<NodeId, u64> = holders.filter_map(|(node, _)| Some((*node, away_ms(*node)?))).collect();
+        if away.is_empty() {
+            return Vec::new();
+        }
+        let is_over = |(node, ttl_ms): &(NodeId, u64)| is_abandoned(*ttl_ms, away.get(node).copied());
+        self.ids.iter().filter(|(_, seen)| seen.nodes.iter().any(is_over)).map(|(id, _)| id.clone()).collect()
+    }
+}

@@ -1,0 +1,112 @@
+//! The ids of one bucket that renew at this node, and whether the row of each is known to be stored.
+
+use std::collections::BTreeMap;
+
+use super::Row;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Known {
+    /// A row with this digest is stored.
+    Stored(u64),
+    /// This node reads or writes the row now, or that failed.
+    Checking,
+    /// The next renewal has to look.
+    Doubted,
+}
+
+#[derive(Debug)]
+struct Entry {
+    until_ms: u64,
+    known: Known,
+}
+
+/// All times are of the steady clock.
+#[derive(Debug, Default)]
+pub struct Table {
+    entries: BTreeMap<Box<str>, Entry>,
+    /// No entry ends earlier, so most ticks need not look.
+    first_end_ms: u64,
+}
+
+impl Table {
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    #[must_use]
+    pub fn has(&self, id: &str) -> bool {
+        self.entries.contains_key(id)
+    }
+
+    /// Gives an id a new TTL. Returns whether that is all: this row is stored already.
+    pub fn renew(&mut self, id: &str, row: &Row, now_ms: u64) -> bool {
+        let until_ms = now_ms + row.ttl_ms;
+        self.first_end_ms = self.first_end_ms.min(until_ms);
+        let Some(entry) = self.entries.get_mut(id) else {
+            self.entries.insert(id.into(), Entry { until_ms, known: Known::Doubted });
+            return false;
+        };
+        entry.until_ms = until_ms;
+        entry.known == Known::Stored(row.digest())
+    }
+
+    /// Call it before each read or write of this node's row.
+    pub fn begin_check(&mut self, id: &str) {
+        self.set(id, Known::Checking);
+    }
+
+    /// The row is stored, unless a doubt came meanwhile: it may be about a later write.
+    pub fn stored(&mut self, id: &str, row: &Row) {
+        if let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.known == Known::Checking) {
+            entry.known = Known::Stored(row.digest());
+        }
+    }
+
+    /// Another node may have removed this node's row.
+    pub fn doubt(&mut self, id: &str) {
+        self.set(id, Known::Doubted);
+    }
+
+    /// The same for all ids.
+    pub fn doubt_all(&mut self) {
+        self.entries.values_mut().for_each(|entry| entry.known = Known::Doubted);
+    }
+
+    fn set(&mut self, id: &str, known: Known) {
+        if let Some(entry) = self.entries.get_mut(id) {
+            entry.known = known;
+        }
+    }
+
+    /// Takes this node's row as the watch shows it. A row without an entry is from before a restart, or of a write that
+    /// came late. It gets one TTL in which its device can renew.
+    pub fn observe(&mut self, id: &str, mine: Option<&Row>, now_ms: u64) {
+        match mine {
+            None => self.doubt(id),
+            Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),
+            Some(_) => {}
+        }
+    }
+
+    /// The ids whose time is over. They stay until [`Self::released`].
+    pub fn due(&mut self, now_ms: u64) -> Vec<Box<str>> {
+        if now_ms < self.first_end_ms {
+            return Vec::new();
+        }
+        self.first_end_ms = self.entries.values().map(|entry| entry.until_ms).min().unwrap_or(u64::MAX);
+        self.entries.iter().filter(|(_, entry)| entry.until_ms <= now_ms).map(|(id, _)| id.clone()).collect()
+    }
+
+    #[must_use]
+    pub fn is_due(&self, id: &str, now_ms: u64) -> bool {
+        self.entries.get(id).is_some_and(|entry| entry.until_ms <= now_ms)
+    }
+
+    /// The row is removed. An id that has renewed meanwhile stays, and writes its row again.
+    pub fn released(&mut self, id: &str, now_ms: u64) {
+        if self.is_due(id, now_ms) {
+            self.entries.remove(id);
+        }
+    }
+}
