@@ -6,12 +6,13 @@ use crate::browser::house::House;
 use crate::browser::inspect::Inspector;
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 11] = [
+const NO_PAGES: [(&str, &str); 12] = [
     ("/settings", "leads elsewhere"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
     ("/static/{version}/{*file}", "style, script and icons"),
     ("/live", "a stream of events"),
+    ("/data/{bucket}/changes", "a stream of events"),
     ("/claim", "looked at below, while a node belongs to nobody"),
     ("/sign-in/link/{code}", "leads to the overview; looked at below where it does not"),
     ("/data/{bucket}/raw", "the bytes of a value"),
