@@ -15,6 +15,7 @@ pub mod control;
 pub mod diagnostics;
 pub mod documents;
 pub mod kv;
+pub mod log;
 pub mod message;
 pub mod mutant;
 pub mod presence;

@@ -44,6 +44,16 @@ pub enum Mutant {
     LeaseWithoutAMajority,
     /// A watch announces what one owner holds, before a quorum has it.
     AnnounceBeforeItIsSettled,
+    /// An owner counts for a write although it was not sent the log entry.
+    AckWithoutTheEntry,
+    /// An owner that holds a later write of the key does not store the log entry.
+    SkipTheEntryOfAnOvertakenWrite,
+    /// A log entry is removed when one sink has it.
+    TrimTooEarly,
+    /// A new sink's copy begins without new epochs.
+    CopyInTheOldEpoch,
+    /// A node that lost its disk serves after merging one other owner.
+    RefillFromOneOwner,
 }
 
 #[cfg(not(feature = "mutants"))]

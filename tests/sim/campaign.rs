@@ -33,6 +33,8 @@ pub struct Campaign {
     pub announced: u64,
     /// Their entries that were checked.
     pub cached: u64,
+    /// Entries that receivers got.
+    pub delivered: u64,
 }
 
 impl Campaign {
@@ -75,6 +77,7 @@ impl Campaign {
             campaign.repaired += report.repaired;
             campaign.announced += report.announced;
             campaign.cached += report.cached;
+            campaign.delivered += report.delivered;
             if report.violation.is_some() {
                 let traced = run(&Plan { seed, traced: true, ..plan.clone() });
                 assert_eq!(traced.fingerprint, report.fingerprint, "seed {seed}: the same seed gave another run");
@@ -117,8 +120,17 @@ impl Campaign {
         if self.announced > 0 {
             text += &format!("; {} changes announced, {} cache entries checked", self.announced, self.cached);
         }
+        if self.delivered > 0 {
+            text += &format!("; {} log entries delivered", self.delivered);
+        }
         if let Some((seed, report)) = &self.violation {
-            let watched = if self.announced > 0 { " --watched" } else { "" };
+            let watched = if self.announced > 0 {
+                " --watched"
+            } else if self.delivered > 0 {
+                " --sinks"
+            } else {
+                ""
+            };
             text += &format!(
                 "\n{}\nreplay it with: cargo run -p ringfort-sim -- --seed {seed}{watched} --trace",
                 report.in_words()
@@ -162,18 +174,22 @@ impl Report {
 
 /// A mutant by its name.
 pub fn mutant_named(name: &str) -> Option<Mutant> {
-    ALL_MUTANTS.into_iter().chain([Mutant::AnnounceBeforeItIsSettled]).find(|mutant| format!("{mutant:?}") == name)
+    ALL_MUTANTS
+        .into_iter()
+        .chain([Mutant::AnnounceBeforeItIsSettled])
+        .chain(LOG_MUTANTS)
+        .find(|mutant| format!("{mutant:?}") == name)
 }
 
 /// A fault by its name.
 pub fn fault_named(name: &str) -> Option<Fault> {
-    Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name)
+    Fault::ALL.into_iter().chain([Fault::LostDisk, Fault::Receiver]).find(|fault| format!("{fault:?}") == name)
 }
 
 /// A promise by its name.
 pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
-    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh]
+    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance]
         .into_iter()
         .find(|promise| format!("{promise:?}") == name)
 }
@@ -195,4 +211,13 @@ pub const ALL_MUTANTS: [Mutant; 15] = [
     Mutant::CountAHint,
     Mutant::CollectATombstoneEarly,
     Mutant::RepairOverwrites,
+];
+
+/// Those that only a world with sinks can catch.
+pub const LOG_MUTANTS: [Mutant; 5] = [
+    Mutant::AckWithoutTheEntry,
+    Mutant::SkipTheEntryOfAnOvertakenWrite,
+    Mutant::TrimTooEarly,
+    Mutant::CopyInTheOldEpoch,
+    Mutant::RefillFromOneOwner,
 ];

@@ -43,6 +43,10 @@ pub enum Promise {
     Announced,
     /// A cache that follows the watch is right soon after the faults.
     Fresh,
+    /// Each sink gets every acked change, or a copy that includes it.
+    Delivered,
+    /// The saved progress shows what the receivers have.
+    Balance,
 }
 
 /// A promise that was broken, and how, in words.

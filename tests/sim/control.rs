@@ -2,13 +2,17 @@
 //! knows a prefix of it.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::disk::KeyId;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::ring::layout::{Candidate, Layout};
 use ringfort_proto::cluster::ring::numbers::{BucketNumbers, Numbers};
 use ringfort_proto::cluster::ring::plan::Plan;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::log::entry::{SinkId, Sinks};
+use ringfort_proto::mutant::Mutant;
 
 /// A bucket.
 #[derive(Debug, Clone)]
@@ -26,6 +30,10 @@ pub struct View {
     pub layout: Layout,
     /// The buckets.
     pub buckets: Vec<Bucket>,
+    /// Each of them takes all buckets.
+    pub sinks: Sinks,
+    /// The keys that a new sink has not been sent yet.
+    pub to_copy: BTreeSet<(SinkId, KeyId)>,
 }
 
 impl View {
@@ -42,6 +50,12 @@ pub enum Change {
     Machines(Vec<NodeId>),
     /// A bucket gets other numbers.
     Numbers(usize, Numbers),
+    /// A sink is made for so many keys.
+    Sink(SinkId, usize),
+    /// A key's copy is in the log.
+    Copied(SinkId, KeyId),
+    /// A node has lost its disk.
+    Lost(NodeId),
     /// A node reports how far it is.
     Report {
         /// Who.
@@ -123,6 +137,20 @@ fn change_view(view: &mut View, change: &Change) -> bool {
             }
             Err(_) => false,
         },
+        Change::Sink(sink, keys) => {
+            view.sinks.add(*sink);
+            view.to_copy.extend((0..).take(*keys).map(|key| (*sink, key)));
+            if !Mutant::CopyInTheOldEpoch.is_on() {
+                view.layout.raise_epochs();
+            }
+            true
+        }
+        Change::Copied(sink, key) => view.to_copy.remove(&(*sink, *key)),
+        Change::Lost(node) => {
+            let is_news = !view.layout.is_lost(*node);
+            view.layout.lost(*node);
+            is_news
+        }
         Change::Report { node, adopted, synced } => {
             let before = view.layout.clone();
             view.layout.report(*node, *adopted, synced, &numbers);
@@ -140,6 +168,11 @@ impl View {
     /// The first machine alone owns everything; the others are told to join.
     pub fn first(machines: &[NodeId], buckets: Vec<Bucket>) -> Self {
         let candidate = Candidate { zone: "1".to_owned(), weight: 1 };
-        Self { layout: Layout::first(machines[0], candidate), buckets }
+        Self {
+            layout: Layout::first(machines[0], candidate),
+            buckets,
+            sinks: Sinks::default(),
+            to_copy: BTreeSet::new(),
+        }
     }
 }

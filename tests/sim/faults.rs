@@ -36,6 +36,10 @@ pub enum Fault {
     OldView,
     /// What a node holds of a partition is gone when its process comes back, and nothing on its disk tells.
     Vanish,
+    /// A disk is wiped, with writes that it has acked.
+    LostDisk,
+    /// The receiver of a sink is down.
+    Receiver,
 }
 
 impl Fault {
@@ -62,10 +66,18 @@ impl Fault {
 #[derive(Debug)]
 pub struct Faults {
     enabled: Vec<Fault>,
-    hits: [u64; Fault::ALL.len()],
+    hits: [u64; Fault::Receiver as usize + 1],
 }
 
 impl Faults {
+    /// For a world with sinks. Other numbers may allow a write on one disk, which no log can protect.
+    pub fn draw_for_sinks(rng: &mut Rng) -> Self {
+        let mut faults = Self::draw(rng);
+        faults.enabled.retain(|fault| ![Fault::Numbers, Fault::Vanish].contains(fault));
+        faults.enabled.extend([Fault::LostDisk, Fault::Receiver]);
+        faults
+    }
+
     /// Two to seven of them.
     pub fn draw(rng: &mut Rng) -> Self {
         let wanted = rng.within(2, 7);
@@ -77,12 +89,12 @@ impl Faults {
             }
         }
         enabled.sort_unstable();
-        Self { enabled, hits: [0; Fault::ALL.len()] }
+        Self { enabled, hits: Default::default() }
     }
 
     /// Only these.
     pub fn only(enabled: &[Fault]) -> Self {
-        Self { enabled: enabled.to_vec(), hits: [0; Fault::ALL.len()] }
+        Self { enabled: enabled.to_vec(), hits: Default::default() }
     }
 
     /// Those of this run.

@@ -1,11 +1,12 @@
 //! What the parts of a world share: the queue, the links, chance, the log, the reference and the trace.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use crate::check::{Promise, Reference, Violation};
 use crate::control::{Change, Log};
+use crate::disk::KeyId;
 use crate::faults::Faults;
+use crate::log::ChangeLog;
 use crate::net::{Fate, Host, Net};
 use crate::queue::{Queue, Us};
 use crate::rng::Rng;
@@ -107,7 +108,7 @@ pub struct Io {
     /// The life of each machine's process, and whether it runs.
     pub lives: Vec<(u32, bool)>,
     /// The partition of each key.
-    pub partition_of: Arc<[PartitionId]>,
+    pub partition_of: Vec<PartitionId>,
     /// The bucket of each key.
     pub bucket_of: Vec<usize>,
     /// The first promise that was broken.
@@ -130,6 +131,8 @@ pub struct Io {
     pub announced: u64,
     /// Their entries that were checked.
     pub cached: u64,
+    /// Empty in a world without sinks.
+    pub changes: ChangeLog,
     /// When the last comparison began.
     pub compared_at: Us,
     /// When the tombstone of a key was last removed.
@@ -155,7 +158,7 @@ impl Io {
         reference: Reference,
         faults: Faults,
         hosts: usize,
-        partition_of: Arc<[PartitionId]>,
+        partition_of: Vec<PartitionId>,
         bucket_of: Vec<usize>,
         traced: bool,
     ) -> Self {
@@ -181,12 +184,21 @@ impl Io {
             is_watched: false,
             announced: 0,
             cached: 0,
+            changes: ChangeLog::default(),
             looks_for: None,
             old_view_until: vec![0; hosts],
             events: 0,
             fingerprint: 0,
             trace: traced.then(VecDeque::new),
         }
+    }
+
+    /// A place of the change log, beside this one. The bucket of the log has the same numbers as that of the key.
+    pub fn new_place(&mut self, beside: KeyId) -> KeyId {
+        let (beside, buckets) = (usize::from(beside), self.log.last().buckets.len() / 2);
+        self.partition_of.push(self.partition_of[beside]);
+        self.bucket_of.push(self.bucket_of[beside] + buckets);
+        KeyId::try_from(self.bucket_of.len() - 1).expect("few places")
     }
 
     /// The present in milliseconds, as cores count it.

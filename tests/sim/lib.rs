@@ -10,6 +10,7 @@ mod control;
 mod disk;
 mod faults;
 mod io;
+mod log;
 mod marks;
 mod net;
 mod node;
@@ -20,6 +21,7 @@ mod wire;
 mod words;
 mod world;
 
+pub use campaign::LOG_MUTANTS;
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
 pub use check::Promise;
 pub use faults::Fault;

@@ -1,5 +1,6 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched] [--trace]`:
-//! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node.
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks] [--trace]`:
+//! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
+//! `--sinks` adds a change log and lost disks.
 
 use std::process::ExitCode;
 
@@ -8,6 +9,7 @@ use ringfort_sim::{Campaign, Plan, fault_named, mutant_named, promise_named};
 fn main() -> ExitCode {
     let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
     let (mut faults, mut looks_for, mut calm, mut watched) = (Vec::new(), None, false, false);
+    let mut sinks = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         if argument == "--trace" {
@@ -16,6 +18,10 @@ fn main() -> ExitCode {
         }
         if argument == "--watched" {
             watched = true;
+            continue;
+        }
+        if argument == "--sinks" {
+            sinks = true;
             continue;
         }
         if argument == "--calm" {
@@ -35,19 +41,19 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --trace"
             );
             return ExitCode::from(64);
         }
     }
     let faults = (calm || !faults.is_empty()).then_some(faults);
     if let Some(seed) = seed {
-        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched });
+        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
-    let campaign = Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched }, count);
+    let campaign = Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks }, count);
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

@@ -22,13 +22,16 @@ use ringfort_proto::mutant::Mutant;
 
 mod coordinate;
 mod handoff;
+mod job;
+mod log;
+mod refill;
 mod repair;
 mod replica;
 pub mod tombstones;
 mod watch;
 
 use coordinate::BUDGET;
-pub use coordinate::{Job, ReplyTo};
+pub use job::{Job, ReplyTo};
 
 /// How often a node looks after its partitions and hints.
 pub const TICK: Us = 200_000;
@@ -124,6 +127,10 @@ pub struct Node {
     purges: tombstones::Purges,
     /// Its feeds, trackers and caching program.
     pub watch: watch::Watch,
+    /// What it knows as the sender of a change log.
+    sender: log::Sender,
+    /// It has lost its disk, and is not whole yet. That survives a crash.
+    pub refills: bool,
     /// What it knows of the others' copies.
     repairs: repair::Repairs,
     /// The view in which its partitions were looked at last.
@@ -170,6 +177,8 @@ impl Node {
             highest: BTreeMap::new(),
             purges: tombstones::Purges::default(),
             watch: watch::Watch::default(),
+            sender: log::Sender::default(),
+            refills: false,
             repairs: repair::Repairs::default(),
             looked_at: None,
             next_job: 1,
@@ -231,6 +240,7 @@ impl Node {
         *life += 1;
         io.trace(|| format!("n{} dies, {lost} records lost", self.id));
         self.jobs.clear();
+        self.sender = log::Sender::default();
         self.pulls.clear();
         self.repairs = repair::Repairs::default();
         self.purges = tombstones::Purges::default();
@@ -428,7 +438,8 @@ impl Node {
                     self.early.push((until, Word::Ask { from, job, epoch, view, steady_ms, floor, ask }));
                     return;
                 }
-                if let Ask::Merge(_, object, _) = &mut ask {
+                let merge = if let Ask::Logged(_, _, merge) = &mut ask { &mut **merge } else { &mut ask };
+                if let Ask::Merge(_, object, _) = merge {
                     Arc::make_mut(object).rebase(steady_ms, self.steady_ms(io));
                 }
                 self.answer(io, from, job, (epoch, floor), ask);
@@ -495,6 +506,9 @@ impl Node {
         io.queue.after(TICK, Event::Tick { host: self.host, life });
         self.refuse_early(io);
         let view = self.view(io);
+        if self.refills {
+            return self.refill(io, &view);
+        }
         // A view that was looked at, and has nothing on its way, asks for nothing new.
         if self.looked_at != Some(self.view) || !self.pulls.is_empty() {
             self.pull_slots(io, &view);
@@ -506,6 +520,7 @@ impl Node {
         self.repair(io, &view);
         self.purge(io, &view);
         self.tick_watch(io);
+        self.tick_log(io, &view);
     }
 
     /// Tells the log how far this node is, until the log shows it.
@@ -530,6 +545,9 @@ impl Node {
     fn deliver_hints(&mut self, io: &mut Io, view: &View) {
         // No answer came: they are due again.
         self.jobs.retain(|_, job| !job.is_given_up(io.queue.now()));
+        self.hints.retain(|(_, place)| {
+            !io.changes.entries.contains_key(place) || self.disk.newest.objects[usize::from(*place)].is_some()
+        });
         let under_way = self.jobs.values().filter(|job| job.is_hint()).count();
         let partitions: BTreeSet<_> =
             self.hints.iter().map(|(to, place)| (*to, io.partition_of[usize::from(*place)])).collect();

@@ -1,7 +1,7 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
-use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, Mutant, Plan, Promise, Report, run, tasks, yardstick};
+use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, run, tasks, yardstick};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -83,6 +83,11 @@ fn every_mutant_is_caught() {
         | Mutant::DecideOnAnOldRevision
         | Mutant::RenewARevokedTry
         | Mutant::LeaseWithoutAMajority
+        | Mutant::AckWithoutTheEntry
+        | Mutant::SkipTheEntryOfAnOvertakenWrite
+        | Mutant::TrimTooEarly
+        | Mutant::CopyInTheOldEpoch
+        | Mutant::RefillFromOneOwner
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
@@ -168,5 +173,27 @@ fn a_watch_that_announces_too_early_is_caught() {
         };
         let campaign = Campaign::like(&plan, MUTANT_SEEDS);
         assert!(campaign.violation.is_some(), "{promise:?}: {}", campaign.in_words());
+    }
+}
+
+#[test]
+fn every_acknowledged_change_reaches_each_sink() {
+    let campaign = Campaign::like(&Plan { sinks: true, ..Plan::default() }, 60);
+    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.accepted == 60 && campaign.delivered > 10_000, "{}", campaign.in_words());
+}
+
+#[test]
+fn every_mutant_of_the_change_log_is_caught() {
+    for mutant in LOG_MUTANTS {
+        // Some need a disk that is lost at the right moment, so the search begins where it succeeded last.
+        let (seed, promise) = match mutant {
+            Mutant::SkipTheEntryOfAnOvertakenWrite => (131, Promise::Delivered),
+            Mutant::CopyInTheOldEpoch => (23, Promise::Delivered),
+            Mutant::RefillFromOneOwner => (227, Promise::Durable),
+            _ => (0, Promise::Delivered),
+        };
+        let plan = Plan { seed, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
+        assert!(Campaign::like(&plan, 1000).violation.is_some(), "{mutant:?} is not caught");
     }
 }

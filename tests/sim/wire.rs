@@ -65,6 +65,8 @@ pub enum Ask {
     Purge(PartitionId, u64, Vec<(KeyId, u64)>),
     /// Which keys of this bucket became durable behind this position?
     Changes(usize, Option<Cursor>),
+    /// A merge, with the log entry that the owner must hold too.
+    Logged(KeyId, Arc<Object>, Box<Self>),
 }
 
 /// Why a node does not answer a question.

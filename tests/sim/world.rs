@@ -1,7 +1,6 @@
 //! A world: machines, devices, and what befalls them, from a seed to a verdict.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use crate::check::{Promise, Reference, Violation};
 use crate::client::Client;
@@ -30,6 +29,8 @@ const CALM: Us = 12_000_000;
 const PURGE_TIME: Us = 10_000_000;
 /// See [`PURGE_TIME`].
 const PURGE_LOOK: Us = 50_000;
+/// Room for the entries and the progress of a change log.
+const LOG_PLACES: usize = 2000;
 /// Devices.
 const CLIENTS: usize = 5;
 /// The mean time between two operations of one device: ten a second.
@@ -56,6 +57,8 @@ pub struct Plan {
     pub looks_for: Option<Promise>,
     /// Whether every node runs a caching program.
     pub watched: bool,
+    /// Whether the buckets have sinks. Such a world also loses disks, and purges no tombstones.
+    pub sinks: bool,
 }
 
 /// How a run ended.
@@ -89,6 +92,8 @@ pub struct Report {
     pub announced: u64,
     /// Their entries that were checked.
     pub cached: u64,
+    /// Entries that receivers hold at the end.
+    pub delivered: u64,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -110,11 +115,13 @@ pub struct World {
     gone: BTreeSet<(Host, usize)>,
     /// How many machines make the first plan.
     first_machines: usize,
+    has_sinks: bool,
 }
 
 mod caches;
 mod devices;
 mod rest;
+mod sinks;
 mod vanish;
 
 /// Runs a world to its end.
@@ -146,6 +153,7 @@ pub fn run(plan: &Plan) -> Report {
         repaired: world.io.repaired,
         announced: world.io.announced,
         cached: world.io.cached,
+        delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
         trace: world.io.take_trace(),
     }
 }
@@ -159,20 +167,25 @@ fn buckets() -> Vec<Bucket> {
 impl World {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let faults = plan.faults.as_deref().map_or_else(|| Faults::draw(&mut rng), Faults::only);
+        let draw = if plan.sinks { Faults::draw_for_sinks } else { Faults::draw };
+        let faults = plan.faults.as_deref().map_or_else(|| draw(&mut rng), Faults::only);
         let moves = faults.enabled().contains(&Fault::Layout);
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
-        let buckets = buckets();
+        let mut buckets = buckets();
         let (partition_of, bucket_of) = keys(buckets.len());
         let kinds: Vec<_> = bucket_of.iter().map(|bucket| buckets[*bucket].kind).collect();
         let first_machines = if moves { 3 } else { hosts };
+        let logs: Vec<_> =
+            buckets.iter().filter(|_| plan.sinks).map(|bucket| Bucket { kind: Kind::Siblings, ..*bucket }).collect();
+        buckets.extend(logs);
+        let places = partition_of.len() + if plan.sinks { LOG_PLACES } else { 0 };
         let log = Log::new(View::first(&[node_of(0)], buckets));
         let net = Net::new(faults.weather());
-        let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(partition_of.len()))).collect();
+        let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(places))).collect();
         let (clients, pause) = if faults.enabled().is_empty() { CROWD } else { (CLIENTS, PAUSE) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
         let last_reads = vec![false; bucket_of.len()];
-        let tombstones = rng.chance(500_000);
+        let tombstones = rng.chance(500_000) && !plan.sinks;
         let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
         let reference = Reference::new(&kinds, memory);
         let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
@@ -193,6 +206,7 @@ impl World {
             acked: 0,
             gone: BTreeSet::new(),
             first_machines,
+            has_sinks: plan.sinks,
         }
     }
 
@@ -212,6 +226,9 @@ impl World {
         // A cluster begins with one machine; the others join while devices are at work.
         let machines = (0..self.first_machines).map(node_of).collect();
         self.change(&Change::Machines(machines));
+        if self.has_sinks {
+            self.make_sinks();
+        }
         for client in 0..self.clients.len() {
             let delay = self.io.rng.within(1, PAUSE);
             self.io.queue.after(delay, Event::Client { client, turn: 0 });
@@ -337,6 +354,7 @@ impl World {
 
     /// Every key must answer a last read by now.
     fn end(&mut self) {
+        self.disturbed_at = self.disturbed_at.max(self.io.changes.busy_until.min(10 * ROUGH));
         let going = |node: &Node| node.is_purging() || !node.disk.is_idle();
         let extra = if self.nodes.iter().any(going) { PURGE_TIME } else { 0 };
         if self.io.queue.now() < self.disturbed_at + CALM + extra {
@@ -345,6 +363,9 @@ impl World {
         }
         if self.last_reads.iter().all(|read| *read) || self.io.violation.is_some() {
             self.ended = true;
+            if self.has_sinks {
+                self.io.check(self.check_deliveries());
+            }
             let checked = self.is_at_rest();
             self.io.check(checked);
             return;
@@ -386,6 +407,8 @@ impl World {
             Fault::Numbers => self.other_numbers(),
             Fault::OldView => self.old_view(host),
             Fault::Vanish => self.vanish(host),
+            Fault::LostDisk => self.lose_disk(host),
+            Fault::Receiver => self.receiver_fails(),
         }
     }
 
@@ -495,7 +518,7 @@ impl World {
 }
 
 /// Keys of every bucket, with their partitions.
-fn keys(buckets: usize) -> (Arc<[PartitionId]>, Vec<usize>) {
+fn keys(buckets: usize) -> (Vec<PartitionId>, Vec<usize>) {
     let mut partition_of = Vec::new();
     let mut bucket_of = Vec::new();
     for bucket in 0..buckets {
@@ -505,5 +528,5 @@ fn keys(buckets: usize) -> (Arc<[PartitionId]>, Vec<usize>) {
             bucket_of.push(bucket);
         }
     }
-    (partition_of.into(), bucket_of)
+    (partition_of, bucket_of)
 }

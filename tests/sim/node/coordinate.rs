@@ -7,6 +7,8 @@ use crate::control::View;
 use crate::disk::{KeyId, Record};
 use crate::faults::Fault;
 use crate::io::{Event, Io};
+use crate::node::job::{Job, ReplyTo, Work};
+use crate::node::log::Logged;
 use crate::node::{Node, Then, tombstones};
 use crate::queue::Us;
 use crate::wire::{Ask, Ended, Tell, Wanted, Why, Word};
@@ -23,185 +25,21 @@ use ringfort_proto::kv::object::{Action, Basis, Condition, NewVersion, Object, S
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::quorum::{Quorum, read, write};
-use ringfort_proto::watch::feed::Cursor;
+use ringfort_proto::mutant::Mutant;
 
 /// How long a request may take here.
 pub(super) const BUDGET: Us = 2_000_000;
 
-/// Who waits for a request.
-#[derive(Debug, Clone)]
-pub enum ReplyTo {
-    /// A device.
-    Client {
-        /// Which.
-        client: usize,
-        /// Its turn.
-        turn: u64,
-    },
-    /// A node that forwarded it.
-    Node {
-        /// Which.
-        node: NodeId,
-        /// Its job.
-        job: u64,
-    },
-    /// A write that waits for what its device has seen to be here.
-    Write {
-        /// What is to be written.
-        wanted: Box<Wanted>,
-        /// The partition's floor before it was read.
-        floor: u64,
-        /// Until when.
-        deadline: Us,
-        /// Who waits for that.
-        reply: Box<ReplyTo>,
-    },
-    /// The tracker of a watched bucket, which needs the reporter's copy included.
-    Tracker { place: KeyId, reporter: Option<NodeId> },
-    /// The caching program.
-    Program { place: KeyId },
-    /// Nobody.
-    Nobody,
-}
-
-/// What a job is about.
-#[derive(Debug)]
-pub enum Work {
-    /// A write that this node minted.
-    Write {
-        /// The core.
-        core: Box<Write>,
-        /// The key.
-        place: KeyId,
-        /// What was asked for, to mint it again above a higher stamp.
-        wanted: Box<Wanted>,
-        /// What was minted, of which all that is sent has heard.
-        dot: Dot,
-        /// It is the same operation as an earlier one.
-        is_repeat: bool,
-    },
-    /// A read.
-    Read {
-        /// The core.
-        core: Box<Read>,
-        /// The key.
-        place: KeyId,
-    },
-    /// A write that an owner does.
-    Forward {
-        /// The core.
-        core: Forward,
-        /// What.
-        wanted: Box<Wanted>,
-        /// Until when.
-        deadline: Us,
-    },
-    /// An owner is told what it missed.
-    Hint {
-        /// Who.
-        to: NodeId,
-        /// The key.
-        place: KeyId,
-    },
-    /// A question about a partition on its way.
-    Question {
-        /// Which.
-        partition: PartitionId,
-        /// Its number there.
-        question: u64,
-    },
-    /// A question about many partitions.
-    Roots {
-        /// Who.
-        other: NodeId,
-        /// With their epochs.
-        partitions: Vec<(PartitionId, u64)>,
-    },
-    /// A question of a comparison.
-    Compare {
-        /// With whom.
-        other: NodeId,
-        /// Of what.
-        partition: PartitionId,
-        /// Its number there.
-        question: u64,
-    },
-    /// A poll of an owner's feed.
-    Poll { bucket: usize, after: Option<Cursor> },
-    /// A question about tombstones.
-    Purge {
-        /// Of which partition.
-        partition: PartitionId,
-    },
-    /// Another owner is to merge what stands here.
-    Mend {
-        /// Who.
-        other: NodeId,
-        /// Of what.
-        partition: PartitionId,
-        /// The number that its comparison gave.
-        question: u64,
-    },
-}
-
-/// Something under way.
-#[derive(Debug)]
-pub struct Job {
-    work: Work,
-    reply: ReplyTo,
-    /// The epoch in which it asks.
-    epoch: u64,
-    /// The partition's floor before it read what it sends.
-    floor: u64,
-    /// How far an owner's view has come by which it is of an older epoch.
-    ahead: usize,
-    /// A read that begins again when this node's view has come as far.
-    begins_again: bool,
-    /// For what is asked again by itself: when it counts as not answered.
-    pub(super) given_up_at: Us,
-    /// When its timer is set for.
-    pub timer_at: Us,
-}
-
-impl Job {
-    /// Nobody waits for it.
-    pub fn new(work: Work) -> Self {
-        Self {
-            work,
-            reply: ReplyTo::Nobody,
-            epoch: 0,
-            floor: 0,
-            ahead: 0,
-            begins_again: false,
-            given_up_at: Us::MAX,
-            timer_at: Us::MAX,
-        }
-    }
-
-    /// When it wants to be called, in milliseconds.
-    pub fn timeout(&self) -> Option<u64> {
-        match &self.work {
-            Work::Write { core, .. } => core.poll_timeout(),
-            Work::Read { core, .. } => core.poll_timeout(),
-            Work::Forward { core, .. } => core.poll_timeout(),
-            _ => None,
-        }
-    }
-
-    /// Whether it is a hint that nobody answered in time.
-    pub fn is_given_up(&self, now: Us) -> bool {
-        self.given_up_at <= now
-    }
-
-    /// Whether it delivers a hint.
-    pub fn is_hint(&self) -> bool {
-        matches!(self.work, Work::Hint { .. })
-    }
-}
-
 /// A rule of the layout for a core.
-fn rule(rule: layout::Quorum<'_>) -> Quorum {
+pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum { owners: rule.owners.into_owned(), need: rule.need }
+}
+
+fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
+    match entry.filter(|_| !Mutant::AckWithoutTheEntry.is_on()) {
+        Some((place, entry)) => Ask::Logged(place, entry, Box::new(merge)),
+        None => merge,
+    }
 }
 
 impl Node {
@@ -211,7 +49,7 @@ impl Node {
         let bucket = &view.buckets[io.bucket_of[usize::from(wanted.place)]];
         let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
         let deadline = io.queue.now() + budget.unwrap_or(BUDGET);
-        let owns = assignment.is_owner(self.id, bucket.numbers);
+        let owns = assignment.is_owner(self.id, bucket.numbers) && !self.refills;
         match (&reply, owns) {
             (ReplyTo::Node { node, job }, true) => self.tell(io, *node, *job, Tell::Received),
             (ReplyTo::Node { node, job }, false) => return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner)),
@@ -295,7 +133,7 @@ impl Node {
         update
     }
 
-    fn next_mint(&self, io: &Io, place: KeyId) -> NewVersion {
+    pub(super) fn next_mint(&self, io: &Io, place: KeyId) -> NewVersion {
         let partition = io.partition_of[usize::from(place)];
         let counter = self.minted.get(&partition).copied().unwrap_or(0) + 1;
         let above = self.highest.get(&partition).copied().flatten();
@@ -333,12 +171,13 @@ impl Node {
         let wins = (update.kind == Kind::Lww).then_some((stamp, dot));
         let rules = assignment.writes(bucket.numbers).map(rule).collect();
         let core = Write::new(self.id, rules, object, wins, io.now_ms(), deadline / 1000);
-        let work =
-            Work::Write { core: Box::new(core), place, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh };
-        let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         if fresh {
             self.count(io, wanted, mint);
         }
+        let (core, entry) = (Box::new(core), self.log_change(io, place, wanted.op, dot));
+        let work =
+            Work::Write { core, place, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh, entry, own_syncs: 1 };
+        let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         self.submit(io, record, Some(Then::OwnHeld { job: id, round: 0 }));
         self.drive(io, id);
     }
@@ -358,6 +197,12 @@ impl Node {
 
     /// The own copy of a write is durable.
     pub(super) fn own_held(&mut self, io: &mut Io, job: u64, round: u32) {
+        if let Some(Work::Write { own_syncs, entry, .. }) = self.jobs.get_mut(&job).map(|job| &mut job.work) {
+            *own_syncs -= 1;
+            if *own_syncs > 0 && entry.is_some() {
+                return;
+            }
+        }
         self.feed(io, job, self.id, &Tell::Held(None, round));
     }
 
@@ -450,7 +295,7 @@ impl Node {
         let now_ms = io.now_ms();
         let Some(job) = self.jobs.get_mut(&id) else { return };
         match &mut job.work {
-            Work::Write { core, .. } => match tell {
+            Work::Write { core, .. } | Work::Own { core, .. } => match tell {
                 Tell::Held(top, round) => core.handle(from, write::Input::Held { round: *round, top: *top }, now_ms),
                 Tell::Refused(Why::Stale) => core.handle(from, write::Input::Stale, now_ms),
                 Tell::Refused(_) => core.handle(from, write::Input::Refused, now_ms),
@@ -489,7 +334,7 @@ impl Node {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         job.timer_at = Us::MAX;
         match &mut job.work {
-            Work::Write { core, .. } => core.handle_timeout(now_ms),
+            Work::Write { core, .. } | Work::Own { core, .. } => core.handle_timeout(now_ms),
             Work::Read { core, .. } => core.handle_timeout(now_ms),
             Work::Forward { core, .. } => core.handle_timeout(now_ms),
             _ => {}
@@ -498,7 +343,7 @@ impl Node {
     }
 
     /// Does what the core of a job wants done.
-    fn drive(&mut self, io: &mut Io, id: u64) {
+    pub(super) fn drive(&mut self, io: &mut Io, id: u64) {
         loop {
             let Some(job) = self.jobs.get_mut(&id) else { return };
             let more = match &mut job.work {
@@ -510,6 +355,10 @@ impl Node {
                     let (effect, place) = (core.poll_effect(), *place);
                     effect.map(|effect| self.do_read(io, id, place, effect))
                 }
+                Work::Own { core, place, purpose, epoch } => {
+                    let (effect, place, purpose, epoch) = (core.poll_effect(), *place, purpose.clone(), *epoch);
+                    effect.map(|effect| self.do_own(io, (id, epoch), place, purpose, effect))
+                }
                 Work::Forward { core, .. } => core.poll_effect().map(|effect| self.do_forward(io, id, effect)),
                 _ => None,
             };
@@ -518,7 +367,7 @@ impl Node {
             }
         }
         let done = match self.jobs.get(&id).map(|job| &job.work) {
-            Some(Work::Write { core, .. }) => core.is_done(),
+            Some(Work::Write { core, .. } | Work::Own { core, .. }) => core.is_done(),
             Some(Work::Read { core, .. }) => core.is_done(),
             _ => false,
         };
@@ -536,17 +385,22 @@ impl Node {
     fn do_write(&mut self, io: &mut Io, id: u64, place: KeyId, effect: write::Effect) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
+        let Work::Write { entry, wanted, dot, .. } = &job.work else { return };
         match effect {
             write::Effect::Send { to, object, round } => {
-                self.ask_at(io, to, id, (epoch, floor), Ask::Merge(place, object, round));
+                let ask = with_entry(entry.clone(), Ask::Merge(place, object, round));
+                self.ask_at(io, to, id, (epoch, floor), ask);
             }
-            write::Effect::Hint { to } => drop(self.hints.insert((to, place))),
+            write::Effect::Hint { to } => {
+                self.hints.extend(entry.iter().map(|(entry, _)| (to, *entry)).chain([(to, place)]))
+            }
             write::Effect::Remint { above } => self.remint(io, id, place, above),
             // When this node's view has come as far as the owner's, all writes of older epochs begin again.
             write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, place),
             write::Effect::Refresh => {}
             write::Effect::Answer(write::Answer::Ok { acked_by }) => {
                 io.trace(|| format!("n{} acks k{place}: {acked_by:?}", self.id));
+                io.changes.acked.push((place, wanted.op, *dot));
                 let context = self.context_for_writer(id);
                 self.reply(io, &reply, Ended::Ok(context));
             }
@@ -592,10 +446,11 @@ impl Node {
         self.count(io, &wanted, mint);
         let dot = Dot { actor: mint.actor, counter: mint.counter };
         let object = Arc::new(object);
-        let mut round = 0;
+        let (mut round, logged) = (0, self.log_change(io, place, wanted.op, dot));
         if let Some(job) = self.jobs.get_mut(&id)
-            && let Work::Write { core, dot: minted, .. } = &mut job.work
+            && let Work::Write { core, dot: minted, entry, own_syncs, .. } = &mut job.work
         {
+            (*entry, *own_syncs) = (logged, *own_syncs + 1);
             core.resend(Arc::clone(&object), (stamp, dot), io.now_ms());
             (round, *minted, job.floor) = (core.round(), dot, floor);
         }
@@ -605,6 +460,9 @@ impl Node {
     /// Writes under way that speak of an older epoch than this node knows now begin again.
     pub(super) fn refresh_writes(&mut self, io: &mut Io) {
         let view = self.view(io);
+        let is_current =
+            |place: KeyId, epoch| Self::assignment(&view, io.partition_of[usize::from(place)]).epoch == epoch;
+        self.jobs.retain(|_, job| !matches!(job.work, Work::Own { place, epoch, .. } if !is_current(place, epoch)));
         let stale = self.jobs.iter().filter_map(|(id, job)| match &job.work {
             Work::Write { place, .. } => {
                 let assignment = Self::assignment(&view, io.partition_of[usize::from(*place)]);
@@ -624,6 +482,7 @@ impl Node {
         let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
         let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
         let now_ms = io.now_ms();
+        self.log_for_new_sinks(io, id);
         let again = self.object_again(io, id, place);
         if let Some(job) = self.jobs.get_mut(&id) {
             job.epoch = assignment.epoch;
@@ -632,6 +491,24 @@ impl Node {
                 core.restart(assignment.writes(bucket.numbers).map(rule).collect(), object, now_ms);
             }
         }
+    }
+
+    /// A write that begins again after a sink was made may end after that sink's copy, so it needs an entry that names the sink.
+    fn log_for_new_sinks(&mut self, io: &mut Io, id: u64) {
+        let Some(Work::Write { place, wanted, dot, entry, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
+            return;
+        };
+        if entry.as_ref().map(|(entry, _)| io.changes.entries[entry].addressees) == self.view(io).sinks.addressees() {
+            return;
+        }
+        let logged = self.log_change(io, *place, wanted.op, *dot);
+        let Some(Work::Write { core, entry, own_syncs, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) else {
+            return;
+        };
+        (*entry, *own_syncs) = (logged, *own_syncs + 1);
+        core.await_own_journal();
+        let round = core.round();
+        self.submit(io, Record::Barrier, Some(Then::OwnHeld { job: id, round }));
     }
 
     /// What stands here now of a write's key, with the write in it or what came after it; and notes the floor.
@@ -663,9 +540,9 @@ impl Node {
         let Some((object, job)) = again.zip(self.jobs.get(&id)) else {
             return self.feed(io, id, to, &Tell::Refused(Why::NotYet));
         };
-        let Work::Write { core, .. } = &job.work else { return };
-        let (round, floor) = (core.round(), job.floor);
-        self.ask_at(io, to, id, (epoch, floor), Ask::Merge(place, object, round));
+        let Work::Write { core, entry, .. } = &job.work else { return };
+        let (ask, floor) = (with_entry(entry.clone(), Ask::Merge(place, object, core.round())), job.floor);
+        self.ask_at(io, to, id, (epoch, floor), ask);
     }
 
     /// An owner has refused a job's question as of an older epoch.
@@ -729,7 +606,11 @@ impl Node {
         match reply {
             ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Ended(ended)),
             ReplyTo::Client { client, turn } => self.answer_client(io, *client, Word::Became { turn: *turn, ended }),
-            ReplyTo::Write { .. } | ReplyTo::Tracker { .. } | ReplyTo::Program { .. } | ReplyTo::Nobody => {}
+            ReplyTo::Write { .. }
+            | ReplyTo::Tracker { .. }
+            | ReplyTo::Program { .. }
+            | ReplyTo::Copy { .. }
+            | ReplyTo::Nobody => {}
         }
     }
 
@@ -741,6 +622,9 @@ impl Node {
             }
             ReplyTo::Tracker { place, .. } => self.tracker_found(io, *place, found),
             ReplyTo::Program { place } => self.program_found(io, *place, found),
+            ReplyTo::Copy { sink, key } => {
+                found.into_iter().for_each(|found| self.copy(io, *sink, *key, found.as_deref()))
+            }
             ReplyTo::Node { .. } | ReplyTo::Nobody => {}
         }
     }

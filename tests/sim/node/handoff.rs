@@ -6,7 +6,8 @@ use crate::control::View;
 use crate::disk::{KeyId, Record};
 use crate::io::Io;
 use crate::marks::Note;
-use crate::node::coordinate::{BUDGET, Work};
+use crate::node::coordinate::BUDGET;
+use crate::node::job::Work;
 use crate::node::{Job, Node, Then};
 use crate::wire::{Ask, Tell};
 use ringfort_base::id::{NodeId, PartitionId};
@@ -31,8 +32,12 @@ impl Node {
         let numbers = view.numbers();
         for (partition, assignment) in view.layout.assignments() {
             let done = self.marks.newest.synced.get(&partition).copied().unwrap_or(0);
-            let Some(sources) = assignment.sources(self.id, &numbers).into_iter().find(|sources| sources.since > done)
-            else {
+            let wanted = if self.refills {
+                Vec::from_iter(self.refill_of(assignment, view))
+            } else {
+                assignment.sources(self.id, &numbers)
+            };
+            let Some(sources) = wanted.into_iter().find(|sources| sources.since > done) else {
                 self.pulls.remove(&partition);
                 continue;
             };

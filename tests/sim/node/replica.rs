@@ -19,6 +19,9 @@ const PAGE: usize = 2;
 impl Node {
     /// Answers a question of another node, or of this one.
     pub(super) fn answer(&mut self, io: &mut Io, from: NodeId, job: u64, (epoch, floor): (u64, u64), ask: Ask) {
+        if self.refills {
+            return self.tell(io, from, job, Tell::Refused(Why::NotYet));
+        }
         if let Ask::Changes(bucket, after) = ask {
             return self.polled(io, Poll { from, job, bucket, after });
         }
@@ -36,6 +39,19 @@ impl Node {
                     let mine = self.floors_of(partition);
                     self.tell_at(io, from, job, mine, Tell::Refused(Why::BelowFloor));
                 }
+            }
+            Ask::Logged(place, entry, merge) => {
+                let holds = |key: KeyId, value: &Object| {
+                    self.disk.newest.objects[usize::from(key)]
+                        .as_ref()
+                        .is_some_and(|held| held.context.includes(&value.context))
+                };
+                let is_overtaken = matches!(&*merge, Ask::Merge(key, value, _) if holds(*key, value));
+                if !(is_overtaken && Mutant::SkipTheEntryOfAnOvertakenWrite.is_on()) {
+                    // The journal keeps its order, so the answer to the merge covers the entry.
+                    self.merge_here(io, place, &entry, (Kind::Siblings, floor));
+                }
+                self.answer(io, from, job, (epoch, floor), *merge);
             }
             Ask::Digest(place) => {
                 let object = self.disk.durable.objects[usize::from(place)].as_ref();
@@ -89,7 +105,7 @@ impl Node {
         }
         let held = self.disk.newest.objects[usize::from(place)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
-        let record = if held.is_some_and(|held| **held == merged) {
+        let record = if held.is_some_and(|held| **held == merged) || self.is_done(io, place) {
             Record::Barrier
         } else {
             Record::Object(place, Arc::new(merged))
@@ -123,7 +139,7 @@ impl Node {
         }
         let held = self.disk.newest.objects[usize::from(place)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
-        if held.is_none_or(|held| **held != merged) {
+        if held.is_none_or(|held| **held != merged) && !self.is_done(io, place) {
             self.submit(io, Record::Object(place, Arc::new(merged)), None);
         }
         true
@@ -185,7 +201,7 @@ impl Node {
 pub(super) fn partition_of(io: &Io, ask: &Ask) -> Option<PartitionId> {
     let of = |place: KeyId| io.partition_of[usize::from(place)];
     Some(match ask {
-        Ask::Merge(place, _, _) | Ask::Digest(place) | Ask::Object(place) => of(*place),
+        Ask::Logged(place, ..) | Ask::Merge(place, _, _) | Ask::Digest(place) | Ask::Object(place) => of(*place),
         Ask::Forward(wanted, _) => of(wanted.place),
         Ask::PageOfObjects(partition, _)
         | Ask::PageOfDigests(partition, _)

@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::coordinate::{BUDGET, Work};
+use super::coordinate::BUDGET;
+use super::job::Work;
 use super::{Job, Node, ReplyTo};
 use crate::check::{Promise, Violation};
 use crate::disk::KeyId;

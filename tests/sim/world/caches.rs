@@ -17,7 +17,7 @@ fn values(object: Option<&Object>) -> Vec<Dot> {
 impl World {
     /// Each key gets its last write while things still go wrong, or a later write would hide a lost event.
     pub(super) fn is_left_alone(&self, place: usize) -> bool {
-        self.io.is_watched && self.io.queue.now() > ROUGH - (place % KEYS) as Us * 2_000_000
+        (self.io.is_watched || self.has_sinks) && self.io.queue.now() > ROUGH - (place % KEYS) as Us * 2_000_000
     }
 
     /// Compares each entry with what the owners of its key hold together.

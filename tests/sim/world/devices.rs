@@ -62,7 +62,7 @@ impl World {
 
     /// Where tombstones go, keys are in use by turns, and left alone in between.
     fn keys_in_use(&self) -> Range<usize> {
-        let (all, now) = (self.io.partition_of.len(), self.io.queue.now());
+        let (all, now) = (self.last_reads.len(), self.io.queue.now());
         if self.is_crowded() && !self.calm {
             // One key of the first bucket, whose writes stay side by side, and one of the second, where the last one wins.
             return all / 3 - 1..all / 3 + 1;

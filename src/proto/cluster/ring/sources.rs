@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cluster::ring::layout::{Assignment, List};
 use crate::cluster::ring::numbers::{BucketNumbers, distinct};
+use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
 /// What makes a node synced in one list of a partition.
@@ -76,7 +77,8 @@ impl Assignment {
         let needs = concerned.map(|numbers| {
             let rule = self.now.rule(numbers);
             let others = rule.owners.iter().filter(|&&owner| owner != node).count();
-            let mut need = self.need(numbers, rule.merge.min(others));
+            let mut need =
+                self.need(numbers, if Mutant::RefillFromOneOwner.is_on() { 1 } else { rule.merge }.min(others));
             need.of.retain(|&owner| owner != node);
             need
         });

@@ -175,6 +175,14 @@ impl Layout {
         }
     }
 
+    /// Makes every write that is under way end by the rules that it knew, or begin again with the newest control state.
+    pub fn raise_epochs(&mut self) {
+        self.version += 1;
+        for (_, assignment) in self.assignments.iter_mut() {
+            assignment.epoch = self.version;
+        }
+    }
+
     /// Leaves a history behind of which the end is not known: every version in it is below this one, and every epoch, so
     /// that nobody who goes by that history is heard by anybody who goes by this one, nor the other way round.
     pub fn outrun(&mut self, by: u64) {

@@ -281,6 +281,12 @@ impl Write {
         self.decide();
     }
 
+    /// This node's copy counts only when its journal answers again: the write has got a new log entry.
+    pub fn await_own_journal(&mut self) {
+        let me = self.me;
+        self.held.retain(|owner| *owner != me);
+    }
+
     /// The present minting, for the own journal's answer.
     #[must_use]
     pub fn round(&self) -> u32 {

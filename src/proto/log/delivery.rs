@@ -1,0 +1,104 @@
+//! Decides which batch a sender posts next, and what the receiver's answer means. One batch is open at a time.
+
+use super::progress::Outcome;
+
+const FIRST_PAUSE_MS: u64 = 250;
+const PAUSE_MS_MAX: u64 = 5 * 60_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answer {
+    Taken,
+    /// Something in the batch is at fault.
+    Rejected,
+    /// The receiver is at fault, or the way to it. A wrong password must never park anything.
+    Failed,
+}
+
+impl Answer {
+    #[must_use]
+    pub fn of_status(status: u16) -> Self {
+        match status {
+            200..=299 => Self::Taken,
+            400 | 413 | 415 | 422 => Self::Rejected,
+            _ => Self::Failed,
+        }
+    }
+}
+
+/// For one sink on one node. `E` names an entry.
+#[derive(Debug)]
+pub struct Delivery<E> {
+    open: Option<Vec<E>>,
+    /// The parts of a rejected batch that are still to be tried, the next one last.
+    halves: Vec<Vec<E>>,
+    pause_ms: u64,
+    not_before_ms: u64,
+}
+
+impl<E> Default for Delivery<E> {
+    fn default() -> Self {
+        Self { open: None, halves: Vec::new(), pause_ms: 0, not_before_ms: 0 }
+    }
+}
+
+impl<E> Delivery<E> {
+    /// The batch to post now, if any. `waiting` gives entries without an outcome.
+    pub fn next(&mut self, now_ms: u64, waiting: impl FnOnce() -> Vec<E>) -> Option<&[E]> {
+        if self.open.is_some() || now_ms < self.not_before_ms {
+            return None;
+        }
+        self.open = Some(self.halves.pop().unwrap_or_else(waiting)).filter(|batch| !batch.is_empty());
+        self.open.as_deref()
+    }
+
+    /// Takes the answer to the open batch, and returns the entries that now have an outcome.
+    pub fn answered(&mut self, answer: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
+        let Some(mut batch) = self.open.take() else { return Vec::new() };
+        self.pause_ms =
+            if answer == Answer::Failed { (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX) } else { 0 };
+        self.not_before_ms = now_ms + self.pause_ms;
+        let outcome = match answer {
+            Answer::Taken => Outcome::Delivered,
+            Answer::Rejected if batch.len() == 1 => Outcome::Parked,
+            Answer::Rejected => {
+                self.halves.extend([batch.split_off(batch.len() / 2), batch]);
+                return Vec::new();
+            }
+            // Its entries are still waiting, and come again in a new batch.
+            Answer::Failed => return Vec::new(),
+        };
+        batch.into_iter().map(|entry| (entry, outcome)).collect()
+    }
+
+    #[must_use]
+    pub fn not_before_ms(&self) -> u64 {
+        self.not_before_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Answer, Delivery, Outcome, PAUSE_MS_MAX};
+
+    #[test]
+    fn a_rejected_entry_is_parked_alone_and_a_dead_receiver_parks_nothing() {
+        let mut delivery = Delivery::default();
+        for status in [401, 404, 429, 500].repeat(4) {
+            let now_ms = delivery.not_before_ms();
+            assert!(
+                delivery.next(now_ms, || vec![1]).is_some()
+                    && delivery.answered(Answer::of_status(status), now_ms).is_empty()
+            );
+            assert!(delivery.next(now_ms, || vec![1]).is_none() && delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX);
+        }
+        let (now_ms, mut waiting, mut outcomes, mut posts) =
+            (delivery.not_before_ms(), Vec::from_iter(0..512), Vec::new(), 0);
+        while let Some(batch) = delivery.next(now_ms, || std::mem::take(&mut waiting)) {
+            let answer = Answer::of_status(if batch.contains(&300) { 422 } else { 204 });
+            outcomes.extend(delivery.answered(answer, now_ms));
+            posts += 1;
+        }
+        let expected = (0..512).map(|entry| (entry, if entry == 300 { Outcome::Parked } else { Outcome::Delivered }));
+        assert_eq!((outcomes, posts), (expected.collect(), 19));
+    }
+}

@@ -1,0 +1,230 @@
+//! A node with a change log: it makes entries, sends those of its partitions, saves its progress, and removes what is done.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::coordinate::{BUDGET, rule};
+use super::job::Work;
+use super::{Job, Node, ReplyTo, Then};
+use crate::control::{Change, View};
+use crate::disk::{KeyId, Record};
+use crate::io::{Event, Io, host_of};
+use crate::log::{About, Entry, encode, progress_in};
+use crate::queue::Us;
+use crate::wire::Ask;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, OpId, PartitionId};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Actor, Dot};
+use ringfort_proto::kv::object::apply::{self, Outcome};
+use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
+use ringfort_proto::kv::quorum::write::{self, Write};
+use ringfort_proto::log::delivery::{Answer, Delivery};
+use ringfort_proto::log::entry::{Addressees, EntryId, Segment, SinkId};
+use ringfort_proto::log::progress::{Ledger, Progress};
+
+const SAVE_EVERY: Us = 1_000_000;
+const BATCH_ENTRIES: usize = 16;
+const POSTS_IN_A_TICK: usize = 8;
+
+/// All of it is in memory, and dies with the process.
+#[derive(Default)]
+pub struct Sender {
+    numbers: BTreeMap<(Actor, usize, PartitionId), u64>,
+    ledger: Ledger,
+    /// With the answer that is on its way.
+    deliveries: BTreeMap<SinkId, (Delivery<KeyId>, Option<Answer>)>,
+    next_save: Us,
+}
+
+/// Why the log writes an object of its own.
+#[derive(Debug, Clone)]
+pub enum Purpose {
+    Save(Segment, Progress),
+    Copy(SinkId, KeyId),
+}
+
+/// The entry that goes with a write.
+pub type Logged = (KeyId, Arc<Object>);
+
+impl Node {
+    /// A new version of a place of the log, which replaces all that this node holds there.
+    fn version_of(&mut self, io: &Io, place: KeyId, body: Blob) -> Arc<Object> {
+        let (mint, action) =
+            (self.next_mint(io, place), Action::Put { content_type: String::new(), body, ttl_ms: None });
+        let update = Update {
+            kind: Kind::Siblings,
+            action,
+            basis: Basis::Current,
+            condition: Condition::None,
+            op: OpId(0),
+            keyed: false,
+            op_until_ms: None,
+        };
+        self.minted.insert(io.partition_of[usize::from(place)], mint.counter);
+        match apply::apply(self.disk.newest.objects[usize::from(place)].as_deref(), &update, mint) {
+            Outcome::Applied { object, .. } => Arc::new(object),
+            other => unreachable!("{other:?}"),
+        }
+    }
+
+    fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
+        let (bucket, partition) = (io.bucket_of[usize::from(key)], io.partition_of[usize::from(key)]);
+        let counter = self.sender.numbers.entry((self.actor, bucket, partition)).or_default();
+        *counter += 1;
+        let number = Dot { actor: self.actor, counter: *counter };
+        let id = EntryId { segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)), number };
+        if !io.changes.progress.contains_key(&id.segment) {
+            let place = io.new_place(key);
+            io.changes.progress.insert(id.segment, place);
+        }
+        let place = io.new_place(key);
+        io.trace(|| format!("n{} logs k{place} for k{key}: {addressees:?}", self.id));
+        io.changes.entries.insert(place, Entry { id, addressees, key, about });
+        (place, self.version_of(io, place, Blob::default()))
+    }
+
+    /// Journals the entry of a version, if its bucket has a sink. The version's own record must follow at once.
+    pub(super) fn log_change(&mut self, io: &mut Io, key: KeyId, op: OpId, dot: Dot) -> Option<Logged> {
+        let addressees = self.view(io).sinks.addressees()?;
+        let (place, object) = self.new_entry(io, key, addressees, About::Change(op, dot));
+        self.disk.submit(Record::Object(place, Arc::clone(&object)));
+        Some((place, object))
+    }
+
+    fn stored_progress(&self, io: &Io, segment: Segment) -> Progress {
+        progress_in(self.disk.durable.objects[usize::from(io.changes.progress[&segment])].as_deref())
+    }
+
+    /// Whether this is an entry that no sink needs.
+    pub(super) fn is_done(&self, io: &Io, place: KeyId) -> bool {
+        io.changes
+            .entries
+            .get(&place)
+            .is_some_and(|entry| self.stored_progress(io, entry.id.segment).is_done(entry.id.number))
+    }
+
+    /// Whether this node is the first owner that it believes alive. Two may believe so.
+    fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
+        let numbers = view.buckets[io.bucket_of[usize::from(key)]].numbers;
+        let owners = Self::assignment(view, io.partition_of[usize::from(key)]).reads(numbers).owners;
+        owners.iter().find(|owner| io.lives[host_of(**owner)].1 && io.net.is_up(host_of(**owner), self.host))
+            == Some(&self.id)
+    }
+
+    pub(super) fn tick_log(&mut self, io: &mut Io, view: &View) {
+        let is_held =
+            |place: &&KeyId| self.disk.durable.objects[usize::from(**place)].is_some() && self.disk.is_durable(**place);
+        let held: Vec<KeyId> = io.changes.entries.keys().filter(is_held).copied().collect();
+        let (mut stored, mut mine) = (BTreeMap::new(), Vec::new());
+        for place in held {
+            let id = io.changes.entries[&place].id;
+            let progress: &Progress = stored.entry(id.segment).or_insert_with(|| self.stored_progress(io, id.segment));
+            if progress.is_done(id.number) {
+                self.submit(io, Record::Forgotten(place), None);
+            } else if self.sends(io, view, place) {
+                mine.push(place);
+            }
+        }
+        let segments: BTreeSet<Segment> = mine.iter().map(|place| io.changes.entries[place].id.segment).collect();
+        let mut ledger = std::mem::take(&mut self.sender.ledger);
+        ledger.retain(|segment, is_unsaved| {
+            segments.contains(&segment) || is_unsaved && self.sends(io, view, io.changes.progress[&segment])
+        });
+        segments.iter().for_each(|segment| ledger.learn(*segment, &stored[segment]));
+        self.sender.ledger = ledger;
+        view.sinks.iter().for_each(|sink| self.deliver(io, sink, &mine));
+        if io.queue.now() >= self.sender.next_save {
+            self.sender.next_save = io.queue.now() + SAVE_EVERY;
+            self.save_and_copy(io, view, &mine);
+        }
+    }
+
+    fn deliver(&mut self, io: &mut Io, sink: SinkId, mine: &[KeyId]) {
+        let Sender { ledger, deliveries, .. } = &mut self.sender;
+        let ((delivery, on_its_way), now_ms) = (deliveries.entry(sink).or_default(), io.now_ms());
+        for _ in 0..POSTS_IN_A_TICK {
+            if let Some(answer) = on_its_way.take() {
+                for (place, outcome) in delivery.answered(answer, now_ms) {
+                    ledger.record(sink, io.changes.entries[&place].id, outcome);
+                }
+                io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
+            }
+            let waits = |place: &KeyId| {
+                ledger.is_waiting(sink, io.changes.entries[place].id, io.changes.entries[place].addressees)
+            };
+            let Some(batch) =
+                delivery.next(now_ms, || mine.iter().copied().filter(waits).take(BATCH_ENTRIES).collect())
+            else {
+                return;
+            };
+            *on_its_way = Some(io.changes.post(&mut io.rng, io.queue.now(), sink, batch));
+            if io.rng.chance(300_000) {
+                return;
+            }
+        }
+    }
+
+    fn save_and_copy(&mut self, io: &mut Io, view: &View, mine: &[KeyId]) {
+        for entry in mine.iter().map(|place| &io.changes.entries[place]) {
+            self.sender.ledger.try_to_retire(entry.id, entry.addressees, &view.sinks);
+        }
+        let unsaved: Vec<_> =
+            self.sender.ledger.unsaved().map(|(segment, progress)| (segment, progress.clone())).collect();
+        for (segment, mut progress) in unsaved {
+            let place = io.changes.progress[&segment];
+            progress.merge(&progress_in(self.disk.newest.objects[usize::from(place)].as_deref()));
+            let object = self.version_of(io, place, encode(&progress));
+            self.write_own(io, (place, object), Purpose::Save(segment, progress));
+        }
+        for (sink, key) in view.to_copy.iter().copied() {
+            if self.sends(io, view, key) {
+                self.read(io, ReplyTo::Copy { sink, key }, key, false);
+            }
+        }
+    }
+
+    /// A quorum read of a key for a new sink has ended.
+    pub(super) fn copy(&mut self, io: &mut Io, sink: SinkId, key: KeyId, found: Option<&Object>) {
+        if self.sends(io, &self.view(io), key) {
+            let about = About::Copy(found.map(|object| object.context.clone()).unwrap_or_default());
+            let entry = self.new_entry(io, key, Addressees::Only(sink), about);
+            self.write_own(io, entry, Purpose::Copy(sink, key));
+        }
+    }
+
+    fn write_own(&mut self, io: &mut Io, (place, object): Logged, purpose: Purpose) {
+        let (view, now) = (self.view(io), io.queue.now());
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
+        let rules = assignment.writes(view.buckets[io.bucket_of[usize::from(place)]].numbers).map(rule).collect();
+        let core = Box::new(Write::new(self.id, rules, Arc::clone(&object), None, io.now_ms(), (now + BUDGET) / 1000));
+        let job = self.new_job(io, Job::new(Work::Own { core, place, purpose, epoch: assignment.epoch }));
+        io.changes.busy_until = io.changes.busy_until.max(now);
+        self.submit(io, Record::Object(place, object), Some(Then::OwnHeld { job, round: 0 }));
+        self.drive(io, job);
+    }
+
+    /// What does not succeed is written again a second later.
+    pub(super) fn do_own(
+        &mut self,
+        io: &mut Io,
+        (job, epoch): (u64, u64),
+        place: KeyId,
+        purpose: Purpose,
+        effect: write::Effect,
+    ) {
+        match (effect, purpose) {
+            (write::Effect::Send { to, object, round }, _) => {
+                self.ask(io, to, job, epoch, Ask::Merge(place, object, round))
+            }
+            (write::Effect::Hint { to }, _) => drop(self.hints.insert((to, place))),
+            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Save(segment, progress)) => {
+                self.sender.ledger.saved(segment, &progress)
+            }
+            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => {
+                io.queue.after(1000, Event::Change(Change::Copied(sink, key)))
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The faults that only a world with sinks has, and the verdict on its deliveries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::check::{Promise, Violation};
+use crate::control::Change;
+use crate::faults::Fault;
+use crate::io::Event;
+use crate::log::{About, Entry, SINKS, progress_in};
+use crate::net::Host;
+use crate::world::{ROUGH, World};
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::log::progress::Outcome;
+
+impl World {
+    pub(super) fn make_sinks(&mut self) {
+        self.change(&Change::Sink(SINKS[0], self.last_reads.len()));
+        let later = self.io.rng.within(1_000_000, ROUGH);
+        self.io.queue.after(later, Event::Change(Change::Sink(SINKS[1], self.last_reads.len())));
+    }
+
+    pub(super) fn receiver_fails(&mut self) {
+        let (sink, until) = (*self.io.rng.pick(&SINKS), self.io.queue.now() + self.io.rng.within(500_000, 6_000_000));
+        self.io.changes.receivers.entry(sink).or_default().down_until = until.min(ROUGH);
+        self.io.faults.hit(Fault::Receiver);
+    }
+
+    /// Takes one disk at a time, and only where every write has had a second one.
+    pub(super) fn lose_disk(&mut self, host: Host) {
+        let layout = &self.io.log.last().layout;
+        let is_whole = |of: &Assignment| {
+            of.lists().all(|list| list.owners.len() >= 3) && of.now.synced.len() == of.now.owners.len()
+        };
+        let is_safe = !self.nodes.iter().any(|node| node.refills)
+            && layout.assignments().all(|(_, assignment)| is_whole(assignment));
+        if is_safe && self.io.lives[host].1 && layout.lists(self.nodes[host].id) {
+            self.io.trace(|| format!("n{} loses its disk", self.nodes[host].id));
+            self.nodes[host].lose_disk(&mut self.io);
+            let back = self.io.rng.within(50_000, 1_500_000);
+            self.io.queue.after(back, Event::Restart(host));
+            self.io.faults.hit(Fault::LostDisk);
+        }
+    }
+
+    pub(super) fn check_deliveries(&self) -> Result<(), Violation> {
+        let log = &self.io.changes;
+        let copies = |place: u16| {
+            self.nodes.iter().filter_map(move |node| node.disk.durable.objects[usize::from(place)].as_deref())
+        };
+        let progress: BTreeMap<_, _> =
+            log.progress.iter().map(|(segment, place)| (*segment, progress_in(copies(*place)))).collect();
+        let outcome = |sink, entry: &Entry| progress[&entry.id.segment].outcome(sink, entry.id.number);
+        let (nothing, broken) = (BTreeSet::new(), |promise, text| Err(Violation(promise, text)));
+        for sink in SINKS {
+            let table = log.receivers.get(&sink).map_or(&nothing, |receiver| &receiver.table);
+            let is_there = |(place, entry): &(&u16, &Entry)| {
+                table.contains(&entry.id) || entry.is_poison(sink) && copies(**place).count() > 0
+            };
+            let arrived: Vec<&Entry> = log.entries.iter().filter(is_there).map(|(_, entry)| entry).collect();
+            for (key, op, dot) in &log.acked {
+                let tells_of_it = |entry: &&&Entry| match &entry.about {
+                    About::Change(of, version) => (of, version) == (op, dot),
+                    About::Copy(context) => entry.key == *key && context.covers(*dot),
+                };
+                let outcomes: Vec<_> = arrived.iter().filter(tells_of_it).map(|entry| outcome(sink, entry)).collect();
+                if outcomes.is_empty() {
+                    return broken(
+                        Promise::Delivered,
+                        format!("{op:?} of k{key} was acked, and {sink:?} never got it"),
+                    );
+                }
+                if outcomes.iter().all(Option::is_none) {
+                    return broken(Promise::Balance, format!("no progress shows that {sink:?} got {op:?} of k{key}"));
+                }
+            }
+            for (place, entry) in &log.entries {
+                let is_true = match outcome(sink, entry) {
+                    Some(Outcome::Delivered) => table.contains(&entry.id),
+                    Some(Outcome::Parked) => entry.is_poison(sink),
+                    Some(Outcome::Dropped) => false,
+                    None => !entry.addressees.include(sink) || copies(*place).count() == 0,
+                };
+                if !is_true {
+                    return broken(
+                        Promise::Balance,
+                        format!("entry k{place} stands as {:?} at {sink:?}", outcome(sink, entry)),
+                    );
+                }
+            }
+        }
+        let kept = log.entries.iter().find(|(place, entry)| !entry.is_poison(SINKS[0]) && copies(**place).count() > 0);
+        kept.map_or(Ok(()), |(place, _)| {
+            broken(Promise::Well, format!("entry k{place} is delivered, and still takes space"))
+        })
+    }
+}
