@@ -59,9 +59,9 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
     ],
     schemas: r#"
-    Present = { id: text, state: "present" | "unknown", since: time, ttl: text, machines: [text], value?: any, text?: text }
-    PresentIds = { count: count, unknown: count, machines: [{ name: text, count: count }], ids: [Present; ..1000], next: text | null }
-    PresenceReceipt = { id: text, ttl: text, machine: text, written: flag }
+Present = { id: text, state: "present" | "unknown", since: time, ttl: text, machines: [text], value?: any, text?: text }
+PresentIds = { count: count, unknown: count, machines: [{ name: text, count: count }], ids: [Present; ..1000], next: text | null }
+PresenceReceipt = { id: text, ttl: text, machine: text, written: flag }
 "#,
 };
 

@@ -115,7 +115,7 @@ async fn a_file_that_is_no_whole_backup_changes_nothing() {
         (good[..good.len() - 30].to_vec(), "ends too early"),
         (flipped, "damaged"),
         (packed(&without_a_line), "checksum"),
-        (packed(&text.replacen("\"format\":1", "\"format\":2", 1)), "update this cluster first"),
+        (packed(&text.replacen("\"format\":2", "\"format\":3", 1)), "update this cluster first"),
         (packed("hello\n"), "no backup of ringfort"),
         (b"id,name\n1,one\n".to_vec(), "no backup of ringfort"),
         (Vec::new(), "no backup of ringfort"),
@@ -222,5 +222,5 @@ async fn a_backup_of_format_two_is_restored_for_ever() {
     }
     assert_eq!(ask(&owner, "GET", "/d/stations/EDDF", "").await.text(), "Frankfurt");
     let source = ask(&owner, "GET", "/v1/sources/feed", "").await.json();
-    assert_eq!((&source["mode"], &source["state"]), (&json!("mirror"), &json!("paused")), "{source}");
+    assert_eq!((&source["definition"]["mode"], &source["state"]), (&json!("mirror"), &json!("paused")), "{source}");
 }

@@ -345,7 +345,7 @@ async fn what_the_node_says_of_itself_is_so() {
     }
     let served = routes::route_set().rows.iter().filter(|route| !endpoint::is_empty_key(route.path));
     let served: BTreeSet<_> =
-        served.map(|route| format!("{} {}", route.method, route.path.replace("{*key}", "{key}"))).collect();
+        served.map(|route| format!("{} {}", route.method, route.path.replace("{*", "{"))).collect();
     assert_eq!(described, served);
 
     // Counted: some of each kind, so that every family has a value.
