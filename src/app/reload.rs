@@ -216,6 +216,7 @@ impl Live {
             names,
             may_call,
             import_dir,
+            log_bytes_max: self.in_force.log_bytes_max(),
             cors_origins,
             config,
             certificate,

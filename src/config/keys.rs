@@ -19,7 +19,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 35] = [
+pub(super) const KEYS: [KeyDefinition; 36] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -124,6 +124,13 @@ pub(super) const KEYS: [KeyDefinition; 35] = [
         help: "free space below which writes are refused",
         live: true,
         check: check_size,
+    },
+    KeyDefinition {
+        name: "log_bytes_max",
+        default: "",
+        help: "the most that the change logs of sinks take on this machine; default: 30 % of its disk",
+        live: true,
+        check: |text| if text.is_empty() { Ok(()) } else { check_size(text) },
     },
     KeyDefinition {
         name: "backup_dir",
@@ -247,7 +254,7 @@ pub(super) const KEYS: [KeyDefinition; 35] = [
     KeyDefinition {
         name: "may_call",
         default: "",
-        help: "what tasks and sources may call besides this machine: HOST:PORT; comma-separated",
+        help: "what tasks, sources and sinks may call besides this machine: HOST:PORT; comma-separated",
         live: true,
         check: check_may_call,
     },

@@ -387,6 +387,12 @@ impl Config {
         parse_size(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
+    /// The most that change logs take; none: a share of the disk.
+    #[must_use]
+    pub fn log_bytes_max(&self) -> Option<u64> {
+        parse_size(self.value("log_bytes_max")).ok()
+    }
+
     /// When and where backups are made.
     #[must_use]
     pub fn backups(&self) -> Option<Schedule> {

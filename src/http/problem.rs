@@ -166,6 +166,7 @@ impl From<NodeError> for Problem {
             NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
                 new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").outcome("failed").retry_after(10)
             }
+            NodeError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").outcome("failed").retry_after(10),
             NodeError::TooSlow { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "too_slow").retry_after(1),
             // What is said of one write does not hold for the rows before it.
             NodeError::Interrupted { source, .. } | NodeError::RestoreStopped(source) => {

@@ -57,7 +57,7 @@ impl Endpoint {
         let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         if !is_loopback && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
             return Err(format!(
-                "tasks and sources call only their own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
+                "tasks, sources and sinks call only their own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
             ));
         }
         Ok(Self { uri, host, port, is_tls })

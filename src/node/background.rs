@@ -4,6 +4,7 @@ use crate::control::Control;
 use crate::documents::DocumentService;
 use crate::kv::backup::Backups;
 use crate::presence::Presence;
+use crate::sinks::SinkService;
 use crate::tasks::TaskService;
 use crate::{Node, worker};
 
@@ -24,6 +25,7 @@ pub fn keep_all(node: &Node) {
     kept("tasks", node.tasks(), TaskService::run);
     kept("documents", node.documents(), DocumentService::run);
     kept("presence", node.presence(), Presence::run);
+    kept("sinks", node.sinks(), SinkService::run);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }

@@ -115,6 +115,10 @@ pub enum NodeError {
     /// Free space is below the reserve.
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
     DiskFull { reserve_mib: u64 },
+    #[error(
+        "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up (`ringfort sink ls`)"
+    )]
+    LogFull,
     /// Next to no file can be made.
     #[error(
         "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \

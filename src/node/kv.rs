@@ -33,6 +33,7 @@ pub(crate) mod catch_ups;
 mod changes;
 pub(crate) mod coordinator;
 pub mod edits;
+mod entries;
 pub mod export;
 pub mod import;
 pub mod list;
@@ -52,6 +53,7 @@ struct Inner {
     permits: Arc<Permits>,
     context_secret: Redacted<HmacKey>,
     ops: OpIds,
+    entries: entries::Entries,
     answered: Answered,
     batcher: Batcher<coordinator::write::Run>,
     read_sampler: Mutex<Sampler>,
@@ -76,6 +78,7 @@ impl Keys {
             permits,
             context_secret,
             ops,
+            entries: entries::Entries::default(),
             answered,
             batcher,
             read_sampler,

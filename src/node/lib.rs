@@ -44,6 +44,7 @@ use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
 use crate::settings::{ReloadRequest, Settings};
+use crate::sinks::SinkService;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -73,6 +74,7 @@ pub mod kv;
 pub mod open;
 pub mod presence;
 pub mod settings;
+pub mod sinks;
 pub mod sources;
 mod stopping;
 pub mod tasks;
@@ -105,6 +107,7 @@ struct Inner {
     keys: Keys,
     imports: Imports,
     sources: Arc<Sources>,
+    sinks: Arc<SinkService>,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
     watches: Arc<Watches>,
@@ -225,6 +228,11 @@ impl Node {
     #[must_use]
     pub fn sources(&self) -> &Sources {
         &self.0.sources
+    }
+
+    #[must_use]
+    pub fn sinks(&self) -> &Arc<SinkService> {
+        &self.0.sinks
     }
 
     #[must_use]

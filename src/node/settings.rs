@@ -39,6 +39,8 @@ pub struct Settings {
     pub may_call: Vec<String>,
     /// The directory whose files sources may import.
     pub import_dir: Option<PathBuf>,
+    /// The most that change logs take; none: a share of the disk.
+    pub log_bytes_max: Option<u64>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
     pub config: Vec<ConfigEntry>,

@@ -23,6 +23,7 @@ use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
+use crate::log::sink::SinkCommand;
 use crate::sources::state::SourceCommand;
 use crate::tasks::TaskError;
 use crate::tasks::state::{TaskCommand, Tasks};
@@ -45,6 +46,7 @@ pub mod recovery;
 pub mod rejection;
 pub mod restore;
 pub mod secret;
+mod sinks;
 mod sources;
 pub mod stored;
 mod tasks;
@@ -290,6 +292,7 @@ pub enum Command {
     StartPresence {
         bucket: String,
     },
+    Sink(SinkCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -479,6 +482,7 @@ impl State {
             Command::RaiseLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
             Command::Source(command) => self.apply_to_sources(command),
+            Command::Sink(command) => self.apply_to_sinks(command),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }

@@ -18,6 +18,7 @@ use crate::kv::key::IndexKey;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
+use crate::log::request::{SinkRequest, SinkResponse};
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
 use ringfort_base::codec;
@@ -246,6 +247,7 @@ pub enum Request {
         bucket: BucketId,
         id: String,
     },
+    Sink(Box<SinkRequest>),
 }
 
 /// A question.
@@ -345,6 +347,7 @@ pub enum Response {
     Changes(Box<Page>),
     /// Whether it was free.
     Lease(bool),
+    Sink(Box<SinkResponse>),
 }
 
 /// An answer.
@@ -387,6 +390,8 @@ pub enum Failure {
         answered: u8,
         need: u8,
     },
+    /// The log of the bucket is full on the owner.
+    LogFull,
 }
 
 /// How a write ended.
@@ -504,6 +509,7 @@ impl RequestFrame {
             | Request::Changes { .. }
             | Request::Lease { .. }
             | Request::SignedOff { .. }
+            | Request::Sink(_)
             | Request::Merges(_) => None,
         }
     }

@@ -31,6 +31,7 @@ use ringfort_proto::kv::object::{Object, Stamp, merge};
 pub mod feeds;
 pub mod files;
 pub mod follow;
+pub mod logs;
 pub mod open;
 mod recent;
 pub mod record;
@@ -98,15 +99,25 @@ impl From<NotSubmitted> for StoreError {
 /// A write on its way to the disk.
 #[derive(Debug)]
 #[must_use = "the write is durable only when this says so"]
-pub struct Pending(oneshot::Receiver<Result<(), NotCommitted>>);
+pub struct Pending {
+    own: oneshot::Receiver<Result<(), NotCommitted>>,
+    /// Of its log entry, which the journal takes first.
+    entry: Option<oneshot::Receiver<Result<(), NotCommitted>>>,
+}
 
 impl Pending {
+    fn of(own: oneshot::Receiver<Result<(), NotCommitted>>) -> Self {
+        Self { own, entry: None }
+    }
+
     /// Returns when the write is durable.
     ///
     /// # Errors
     /// [`StoreError::NoSpace`], [`StoreError::Unknown`].
     pub async fn durable(self) -> Result<(), StoreError> {
-        committed(self.0.await.unwrap_or(Err(NotCommitted::Unknown)))
+        let own = self.own.await.ok();
+        let entry = if let Some(entry) = self.entry { entry.await.ok() } else { own };
+        committed(own, entry)
     }
 
     /// The same for a blocking thread.
@@ -114,15 +125,17 @@ impl Pending {
     /// # Errors
     /// As [`Pending::durable`].
     pub fn durable_blocking(self) -> Result<(), StoreError> {
-        committed(self.0.blocking_recv().unwrap_or(Err(NotCommitted::Unknown)))
+        let own = self.own.blocking_recv().ok();
+        committed(own, self.entry.map_or(own, |entry| entry.blocking_recv().ok()))
     }
 }
 
-fn committed(outcome: Result<(), NotCommitted>) -> Result<(), StoreError> {
-    outcome.map_err(|error| match error {
-        NotCommitted::NoSpace => StoreError::NoSpace,
-        NotCommitted::Unknown => StoreError::Unknown,
-    })
+fn committed(own: Option<Result<(), NotCommitted>>, entry: Option<Result<(), NotCommitted>>) -> Result<(), StoreError> {
+    match (own, entry) {
+        (Some(Ok(())), Some(Ok(()))) => Ok(()),
+        (Some(Err(NotCommitted::NoSpace)), Some(Err(NotCommitted::NoSpace))) => Err(StoreError::NoSpace),
+        _ => Err(StoreError::Unknown),
+    }
 }
 
 /// Where a change was minted.
@@ -154,6 +167,8 @@ pub struct Next {
 /// What a read-modify-write decides.
 pub enum Decision<T> {
     Store(Arc<Object>, T),
+    /// Store a log entry of the same partition, and then the object unless it is there already.
+    Log(Box<(IndexKey, Arc<Object>)>, Option<Arc<Object>>, T),
     /// Give the place up: this node has no business with it any more.
     Remove(T),
     /// Leave all as it is.
@@ -193,6 +208,7 @@ struct Shared<I> {
     unreadable: Unreadable,
     damage: Damage,
     feeds: feeds::Feeds,
+    log_events: logs::LogEvents,
     /// Something that the actor minted was refused by the journal and is here no more, though another node may have been
     /// told of it: what the actor mints next would claim to have seen it.
     burnt: AtomicBool,
@@ -232,7 +248,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let incarnation = rng::nonzero_u64().map(Incarnation).map_err(|_none| StoreError::Busy)?;
         let (ack, acked) = oneshot::channel();
         self.journal.submit(record::encode_incarnation(incarnation), ack)?;
-        Pending(acked).durable().await?;
+        Pending::of(acked).durable().await?;
         self.actor.write().incarnation = incarnation;
         self.shared.burnt.store(false, Ordering::Release);
         Ok(())
@@ -354,30 +370,65 @@ impl<D: Disk, I: Index> Store<D, I> {
             return Err(StoreError::BelowFloor);
         }
         let next = Next { counter: partition.minted + 1, above: partition.purged };
-        let (object, answer) = match decide(old.as_deref(), next) {
+        let (entry, object, answer) = match decide(old.as_deref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
             Decision::Confirm(answer) => return Ok((self.confirm(&partition, place)?, answer)),
             // Looked at under the partition's lock: it is set before what was refused is forgotten.
-            Decision::Store(..) if origin == Origin::Here && self.is_burnt() => return Err(StoreError::NoSpace),
-            Decision::Store(object, answer) => (Some(object), answer),
+            Decision::Store(..) | Decision::Log(..) if origin == Origin::Here && self.is_burnt() => {
+                return Err(StoreError::NoSpace);
+            }
+            Decision::Store(object, answer) => (None, Some(object), answer),
+            Decision::Log(entry, Some(object), answer) => (Some(*entry), Some(object), answer),
+            Decision::Log(entry, None, answer) => {
+                return Ok((Some(self.submit(&mut partition, origin, None, &entry.0, Some(entry.1))?), answer));
+            }
             Decision::Remove(answer) => {
                 partition.floor.enforce();
-                (None, answer)
+                (None, None, answer)
             }
         };
+        Ok((Some(self.submit(&mut partition, origin, entry, place, object)?), answer))
+    }
+
+    /// Queues a record, and before it that of its log entry: both or none.
+    fn submit(
+        &self,
+        partition: &mut Partition,
+        origin: Origin,
+        entry: Option<(IndexKey, Arc<Object>)>,
+        place: &IndexKey,
+        object: Option<Arc<Object>>,
+    ) -> Result<Pending, StoreError> {
         let record =
             object.as_ref().map_or_else(|| record::encode_removal(place), |object| record::encode(place, object));
-        let bytes = record.len();
+        let mut bytes = record.len();
         if bytes > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: bytes });
         }
         let (ack, acked) = oneshot::channel();
-        let sequence = self.journal.submit(record, ack)?;
+        let mut pending = Pending::of(acked);
+        let sequence = if let Some((place, entry)) = entry {
+            let (first, (first_ack, first_acked)) = (record::encode(&place, &entry), oneshot::channel());
+            (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
+            let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
+            partition.overlay.entry(place).or_default().push(Entry { sequence: last - 1, object: Some(entry) });
+            last
+        } else {
+            self.journal.submit(record, ack)?
+        };
         partition.minted += 1;
         partition.changed = sequence;
         self.shared.overlay_bytes.fetch_add(bytes, Ordering::Relaxed);
         partition.overlay.entry(place.clone()).or_default().push(Entry { sequence, object });
-        Ok((Some(Pending(acked)), answer))
+        Ok(pending)
+    }
+
+    /// Removes a log entry that no sink needs. If a merge brings it back, it is removed again.
+    ///
+    /// # Errors
+    /// [`StoreError`]; nothing was removed.
+    pub fn remove_entry(&self, place: &IndexKey) -> Result<Pending, StoreError> {
+        self.submit(&mut self.shared.lock(place.partition()), Origin::Here, None, place, None)
     }
 
     /// The last change of a partition in this life: what a scan finds that began behind it is of now, until it rises.
@@ -461,13 +512,18 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
         let (ack, acked) = oneshot::channel();
         self.journal.submit(record::encode_barrier(), ack)?;
-        Ok(Some(Pending(acked)))
+        Ok(Some(Pending::of(acked)))
     }
 
     /// The keys that became durable lately, of the buckets that are watched.
     #[must_use]
     pub fn feeds(&self) -> &feeds::Feeds {
         &self.shared.feeds
+    }
+
+    #[must_use]
+    pub fn log_events(&self) -> &logs::LogEvents {
+        &self.shared.log_events
     }
 
     /// What the index has lost.

@@ -72,15 +72,9 @@ impl ChangeLog {
     }
 }
 
-pub fn encode(progress: &Progress) -> codec::Blob {
-    codec::Blob(codec::seal(1, b"", progress).into())
-}
-
 /// The union of what the senders have written.
 pub fn progress_in<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Progress {
     let mut all = Progress::default();
-    for (_, body) in objects.into_iter().flat_map(|object| &object.siblings).filter_map(|sibling| sibling.live(0)) {
-        all.merge(&codec::unseal(1, b"", &body.0).expect("a progress"));
-    }
+    objects.into_iter().for_each(|object| all.merge(&Progress::of(Some(object))));
     all
 }

@@ -22,6 +22,8 @@ use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key;
 use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::log::book::Log;
+use ringfort_proto::log::entry::Addressees;
 use ringfort_proto::message::{Ended, Notice};
 use ringfort_proto::sources::definition::Mode;
 
@@ -92,6 +94,8 @@ pub struct View {
     closed: BTreeSet<String>,
     /// The source that owns each mirrored bucket.
     mirrors: BTreeMap<String, String>,
+    /// By the id of the bucket whose changes they hold.
+    pub(crate) logs: BTreeMap<BucketId, Log>,
 }
 
 impl View {
@@ -102,7 +106,7 @@ impl View {
         let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
         let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
-        Self { index, state, buckets, closed, mirrors }
+        Self { index, logs: state.logs(), state, buckets, closed, mirrors }
     }
 
     /// Refuses a client's write to a mirror's bucket, which a later run would undo.
@@ -110,6 +114,12 @@ impl View {
         let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
         let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
         Err(Reason::Conflict.because(why).into())
+    }
+
+    /// The log of a bucket, and the sinks that get a change which is made now.
+    pub(crate) fn log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
+        let log = self.logs.get(&bucket)?;
+        Some((log.id, log.sinks.addressees()?))
     }
 
     /// Who owns a partition.

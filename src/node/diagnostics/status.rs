@@ -223,6 +223,7 @@ impl Node {
         ];
         gauges.extend(self.documents().gauges());
         gauges.extend(self.sources().gauges());
+        gauges.extend(self.sinks().gauges());
         gauges.extend(self.watches().gauges());
         gauges.extend(self.cache().gauges());
         gauges.extend(self.presence().gauges());

@@ -20,11 +20,13 @@ use crate::kv::admission::Permits;
 use crate::kv::backup::claim::Attempts;
 use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
 use crate::kv::export::{Lines, Pieces};
+use crate::sinks::{SinkService, saved};
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
 use crate::worker;
 use ringfort_base::{release, time};
 use ringfort_proto::control::Command;
+use ringfort_proto::control::State;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::backup::Schedule;
@@ -47,6 +49,7 @@ pub struct Backups {
     keys: Keys,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
+    sinks: Arc<SinkService>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
@@ -84,12 +87,27 @@ impl Backups {
         keys: Keys,
         tasks: Arc<TaskService>,
         documents: Arc<DocumentService>,
+        sinks: Arc<SinkService>,
         disk: Arc<DataDisk>,
         permits: Arc<Permits>,
         stopping: Stopping,
     ) -> Self {
         let (failed, good_ms, attempts) = (Mutex::default(), AtomicU64::new(time::steady_ms().0), Attempts::default());
-        Self { control, cluster, keys, tasks, documents, disk, permits, stopping, schedule, failed, good_ms, attempts }
+        Self {
+            control,
+            cluster,
+            keys,
+            tasks,
+            documents,
+            sinks,
+            disk,
+            permits,
+            stopping,
+            schedule,
+            failed,
+            good_ms,
+            attempts,
+        }
     }
 
     /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
@@ -122,6 +140,7 @@ impl Backups {
             users: (*state.users).clone(),
             tokens: state.tokens.values().cloned().collect(),
             layout_commit: state.layout_commit,
+            sinks: saved::documents(&state),
             tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
             sources: state
                 .sources()
@@ -131,7 +150,7 @@ impl Backups {
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let (keys, documents) = (self.keys.clone(), Arc::clone(&self.documents));
+        let (keys, documents, sinks) = (self.keys.clone(), Arc::clone(&self.documents), Arc::clone(&self.sinks));
         worker::feed("backup", to.clone(), async move {
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in state.visible_buckets() {
@@ -145,7 +164,7 @@ impl Backups {
                 let head = BucketHead { name: name.clone(), definition, columns: bucket.columns.clone() };
                 saved = save(writer, head, lines, &to).await;
             }
-            let last = match saved {
+            let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
                 Ok(writer) => writer.end().map(Into::into),
                 // Whoever reads no more needs no reason.
                 Err(_) if to.is_closed() => return,
@@ -186,6 +205,31 @@ async fn save(
         }
         tokio::time::sleep(took).await;
     }
+}
+
+async fn save_undelivered(
+    mut writer: Writer,
+    sinks: &SinkService,
+    state: &State,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for mut walk in saved::walks(state) {
+        while let Some(changes) = sinks.undelivered(&mut walk).await? {
+            let write = move || {
+                changes
+                    .into_iter()
+                    .try_for_each(|change| writer.part(&Part::Undelivered(change)))
+                    .map(|()| writer)
+                    .map_err(failed)
+            };
+            writer = worker::block(DOING, write).await?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
 }
 
 async fn save_documents(

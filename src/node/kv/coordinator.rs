@@ -68,6 +68,7 @@ impl From<Failure> for NodeError {
         match failure {
             Failure::Refused(refusal) => Self::Refused(refusal),
             Failure::Busy => Self::Busy,
+            Failure::LogFull => Self::LogFull,
             Failure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
             Failure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
             Failure::TooLarge { len } => Self::TooLarge { len: usize::try_from(len).unwrap_or(usize::MAX) },
@@ -98,6 +99,7 @@ fn failure(error: NodeError) -> Failure {
         NodeError::DiskFull { reserve_mib } => Failure::DiskFull { reserve_mib },
         NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => Failure::DiskFull { reserve_mib: 0 },
         NodeError::TooLarge { len } => Failure::TooLarge { len: len as u64 },
+        NodeError::LogFull => Failure::LogFull,
         NodeError::Corrupt { detail } => Failure::Corrupt(detail),
         NodeError::TooFewOwners { answered, need } => {
             Failure::NoQuorum { answered: small(answered), need: small(need) }

@@ -4,14 +4,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::cluster::view::View;
 use crate::error::NodeError;
 use crate::kv::Keys;
+use crate::kv::entries::Logged;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
 use ringfort_base::limits::MEMORY_GRACE;
 use ringfort_base::time;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply};
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_proto::log::entry::{self, Addressees};
 use ringfort_store::partition::{Decision, Next, Pending};
 
 /// How an update is applied.
@@ -37,6 +44,28 @@ pub(super) struct Version {
     pub(super) stamp: Stamp,
     /// An earlier try of the same operation made it.
     pub(super) is_repeat: bool,
+    /// The siblings that it replaced. Only for a log, and not in an `lww` bucket.
+    pub(super) replaces: Vec<(Stamp, Dot)>,
+    /// None if the bucket has no sink.
+    pub(super) entry: Option<Box<Logged>>,
+}
+
+impl Version {
+    fn change(&self, place: &IndexKey, update: &Update) -> Change {
+        let standing = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
+        Change {
+            key: Blob(place.user_key().to_vec().into()),
+            version: standing.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
+            replaces: self.replaces.clone(),
+            cause: Cause::Write(update.op),
+            logged_ms: time::wall_ms(),
+        }
+    }
+}
+
+fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
+    let gone = old.siblings.iter().filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
+    gone.map(|sibling| (sibling.stamp, sibling.dot)).collect()
 }
 
 /// An update in this node's journal, or on its way there.
@@ -48,13 +77,17 @@ pub(super) struct Minted {
 }
 
 impl Keys {
-    /// Reads the key, applies the update and queues the result for the journal, all under the partition's lock.
-    pub(super) fn mint(&self, place: &IndexKey, update: &Update, rule: Rule<'_>) -> Result<Minted, NodeError> {
-        let room = match (&update.action, rule) {
-            // Deletes go on when the disk is full, and so does a write whose first round is stored.
-            (Action::Delete, _) | (_, Rule::Above { .. }) => Ok(()),
-            (Action::Put { .. }, _) => self.0.disk.check_space(),
-        };
+    /// Reads the key, applies the update and queues the result for the journal, all under the partition's lock. The version
+    /// gets a log entry for the sinks that `view` knows, so the write must count under that view's epoch.
+    pub(super) fn mint(
+        &self,
+        view: &View,
+        place: &IndexKey,
+        update: &Update,
+        rule: Rule<'_>,
+    ) -> Result<Minted, NodeError> {
+        let log = view.log_of(place.bucket());
+        let room = self.check_room(place, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(place, |old, next| {
             let new = self.next_version(next);
             let dot = Dot { actor: new.actor, counter: new.counter };
@@ -76,20 +109,79 @@ impl Keys {
                 (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
                 (Outcome::Applied { object, context, stamp }, Ok(())) => {
                     let object = Arc::new(object);
-                    let version = Version { object: Arc::clone(&object), dot, context, stamp, is_repeat: false };
-                    Decision::Store(object, Ok(Some(version)))
+                    let replaces = old
+                        .filter(|_| log.is_some() && update.kind == Kind::Siblings)
+                        .map(|old| replaced(old, &object))
+                        .unwrap_or_default();
+                    let version = Version { object, dot, context, stamp, is_repeat: false, replaces, entry: None };
+                    self.decide(place, update, log, version)
                 }
                 (Outcome::Duplicate { context, stamp }, _) => {
-                    let earlier = old.and_then(|old| {
-                        let dot = old.ops.iter().find(|seen| seen.id == update.op)?.dot;
-                        Some(Version { object: Arc::new(old.clone()), dot, context, stamp, is_repeat: true })
+                    let seen = old.and_then(|old| {
+                        Some((Arc::new(old.clone()), old.ops.iter().find(|seen| seen.id == update.op)?.dot))
                     });
-                    Decision::Confirm(earlier.map(Some).ok_or(NodeError::Unknown))
+                    let Some((object, dot)) = seen else { return Decision::Confirm(Err(NodeError::Unknown)) };
+                    let version =
+                        Version { object, dot, context, stamp, is_repeat: true, replaces: Vec::new(), entry: None };
+                    self.decide(place, update, log.filter(|_| self.0.answered.find(update.op).is_none()), version)
                 }
                 (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }
         })?;
         Ok(Minted { version: version?, pending })
+    }
+
+    fn check_room(
+        &self,
+        place: &IndexKey,
+        update: &Update,
+        rule: Rule<'_>,
+        log: Option<BucketId>,
+    ) -> Result<(), NodeError> {
+        // A write whose first round is stored goes on.
+        if matches!(rule, Rule::Above { .. }) {
+            return Ok(());
+        }
+        log.map_or(Ok(()), |log| self.check_log_room(log))?;
+        // These two free space.
+        let is_progress = entry::is_log(place.bucket()) && place.user_key().first() == Some(&entry::PROGRESS);
+        if update.action == Action::Delete || is_progress { Ok(()) } else { self.0.disk.check_space() }
+    }
+
+    /// A repeat that was not answered here gets an entry too: its value may have come here by repair, without one.
+    fn decide(
+        &self,
+        place: &IndexKey,
+        update: &Update,
+        log: Option<(BucketId, Addressees)>,
+        mut version: Version,
+    ) -> Decision<Result<Option<Version>, NodeError>> {
+        let object = (!version.is_repeat).then(|| Arc::clone(&version.object));
+        let Some(to) = log else {
+            return match object {
+                Some(object) => Decision::Store(object, Ok(Some(version))),
+                None => Decision::Confirm(Ok(Some(version))),
+            };
+        };
+        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
+        let entry = Box::new((logged.place.clone(), Arc::clone(&logged.object)));
+        version.entry = Some(Box::new(logged));
+        Decision::Log(entry, object, Ok(Some(version)))
+    }
+
+    /// Gives a version a new entry, for sinks that came after it was minted.
+    pub(super) fn log_again(
+        &self,
+        to: (BucketId, Addressees),
+        place: &IndexKey,
+        update: &Update,
+        version: &mut Version,
+    ) -> Result<Option<Pending>, NodeError> {
+        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
+        let (pending, ()) =
+            self.0.store.update(&logged.place, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
+        version.entry = Some(Box::new(logged));
+        Ok(pending)
     }
 
     fn next_version(&self, Next { counter, above }: Next) -> NewVersion {

@@ -52,6 +52,7 @@ fn is_about_no_data(request: &Request) -> bool {
             | Request::Task(_)
             | Request::Lease { .. }
             | Request::SignedOff { .. }
+            | Request::Sink(_)
     )
 }
 
@@ -89,6 +90,8 @@ impl Node {
             Response::Diagnosis(Box::new(self.find(from, *request).await))
         } else if let Request::Task(request) = request {
             Response::Task(Box::new(self.tasks().answer(*request).await))
+        } else if let Request::Sink(request) = request {
+            Response::Sink(Box::new(self.sinks().answer(*request).await))
         } else if let Request::Lease { job, ask } = request {
             Response::Lease(self.cache().answer(job, ask).await)
         } else if let Request::SignedOff { bucket, id } = request {
@@ -159,7 +162,8 @@ impl Node {
             | Request::Diagnosis(_)
             | Request::Task(_)
             | Request::Lease { .. }
-            | Request::SignedOff { .. } => Response::Refused(Why::NotYet),
+            | Request::SignedOff { .. }
+            | Request::Sink(_) => Response::Refused(Why::NotYet),
             Request::Tombstones { partition, floor, tombstones } => {
                 Box::pin(self.tell_agreed(&view, partition, floor, tombstones)).await
             }

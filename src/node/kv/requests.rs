@@ -232,7 +232,7 @@ impl Keys {
         let me = self.me();
         let stored_here = self.is_alone(assignment);
         if stored_here {
-            let Minted { version, pending } = self.mint(place, &wanted.update, Rule::Always)?;
+            let Minted { version, pending } = self.mint(view, place, &wanted.update, Rule::Always)?;
             let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
             if let Some(pending) = pending {
                 pending.durable().await?;

@@ -22,6 +22,7 @@ use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
+use crate::sinks::SinkService;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -90,6 +91,15 @@ pub(super) fn assemble(
         stopping.clone(),
     ));
     let watches = Arc::new(Watches::new(control.clone(), cluster.clone(), keys.clone(), stopping.clone()));
+    let sinks = Arc::new(SinkService::new(
+        control.clone(),
+        cluster.clone(),
+        keys.clone(),
+        store.clone(),
+        disk.clone(),
+        settings.subscribe(),
+        stopping.clone(),
+    ));
     let backups = Arc::new(Backups::new(
         options.backups,
         control.clone(),
@@ -97,6 +107,7 @@ pub(super) fn assemble(
         keys.clone(),
         tasks.clone(),
         documents.clone(),
+        sinks.clone(),
         disk.clone(),
         permits.clone(),
         stopping.clone(),
@@ -120,6 +131,7 @@ pub(super) fn assemble(
         keys,
         imports,
         sources,
+        sinks,
         tasks,
         documents,
         watches,

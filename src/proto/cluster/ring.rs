@@ -1,6 +1,7 @@
 //! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
 //! and change owners so that no read misses an acked write (docs/adr/0016-ring-and-transitions.md).
 
+use crate::log::entry;
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 
@@ -21,6 +22,9 @@ pub mod what_if;
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 #[must_use]
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
+    if entry::is_log(bucket) {
+        return PartitionId(key.last().copied().unwrap_or_default());
+    }
     let [top, ..] = hash_of(bucket, key).to_be_bytes();
     PartitionId(top)
 }

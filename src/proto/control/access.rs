@@ -45,6 +45,7 @@ impl State {
             | Command::StartPresence { .. }
             | Command::Document(_)
             | Command::Source(_)
+            | Command::Sink(_)
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
         };

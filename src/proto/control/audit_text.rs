@@ -62,6 +62,7 @@ impl Command {
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
+            Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
             }
@@ -103,6 +104,7 @@ impl Command {
             | Self::StartPresence { .. }
             | Self::Document(_)
             | Self::Source(_)
+            | Self::Sink(_)
             | Self::RaiseLevel(_) => false,
         }
     }

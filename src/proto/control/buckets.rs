@@ -35,6 +35,7 @@ impl State {
                 bucket.numbers = self.layout.change_numbers(bucket.numbers, to)?;
             }
             bucket.definition = definition;
+            self.let_log_follow(&name);
             self.settle();
             return Ok(Applied::Changed);
         }
@@ -81,6 +82,7 @@ impl State {
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
         self.check_no_source_fills(&name)?;
+        self.release_from_sinks(&name)?;
         match self.buckets.remove(&name) {
             Some(removed) => {
                 self.buckets.remove(&presence::rows_bucket(removed.id));

@@ -61,7 +61,7 @@ impl Command {
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
-            Self::Document(_) | Self::Source(_) => Level::ONE,
+            Self::Document(_) | Self::Source(_) | Self::Sink(_) => Level::ONE,
             Self::StartPresence { .. } => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }

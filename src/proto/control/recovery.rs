@@ -15,6 +15,8 @@ const EPOCHS_AHEAD: u64 = 1 << 32;
 const NUMBERS_LEFT_OUT: u64 = 1000;
 /// Numbers of buckets that are left out: data of a bucket made last is still on the disks under its number.
 const BUCKETS_LEFT_OUT: u32 = 1 << 16;
+/// Entries on the disks may name sinks that only the lost knew.
+const SINK_IDS_LEFT_OUT: u32 = 1000;
 
 /// How it begins anew.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +70,9 @@ impl State {
         self.next_bucket = self.next_bucket.saturating_add(BUCKETS_LEFT_OUT);
         self.layout.outrun(EPOCHS_AHEAD);
         self.tasks.jump();
+        if self.sections.sinks.last_id > 0 {
+            self.sections.sinks.last_id += SINK_IDS_LEFT_OUT;
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
 use crate::documents::Documents;
+use crate::log::sink::AllSinks;
 use crate::sources::state::Sources;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
@@ -25,6 +26,7 @@ use ringfort_base::shared::Shared;
 const FORMAT: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
+const SINKS: u32 = 4;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -32,16 +34,18 @@ pub struct Sections {
     pub format: Option<Format>,
     pub documents: Shared<Documents>,
     pub sources: Shared<Sources>,
+    pub sinks: Shared<AllSinks>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources } = self;
+        let Self { format, documents, sources, sinks } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_stdvec(sources))),
+            (sinks.last_id > 0).then(|| (SINKS, postcard::to_stdvec(sinks))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -53,6 +57,7 @@ impl Sections {
                 FORMAT => sections.format = Some(whole(bytes)?),
                 DOCUMENTS => sections.documents = whole(bytes)?,
                 SOURCES => sections.sources = whole(bytes)?,
+                SINKS => sections.sinks = whole(bytes)?,
                 _ => return None,
             }
         }

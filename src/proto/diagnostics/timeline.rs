@@ -411,6 +411,9 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ProgramReplaced
         | Code::BackupFailed
         | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::DiskFull
@@ -485,6 +488,9 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::ProgramReplaced
         | Code::BackupFailed
         | Code::SourceFailed
+        | Code::SinkBehind
+        | Code::SinkParked
+        | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
         | Code::Twin

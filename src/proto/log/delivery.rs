@@ -3,7 +3,7 @@
 use super::progress::Outcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
-const PAUSE_MS_MAX: u64 = 5 * 60_000;
+const PAUSE_MS_MAX: u64 = 30_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
@@ -68,6 +68,12 @@ impl<E> Delivery<E> {
             Answer::Failed => return Vec::new(),
         };
         batch.into_iter().map(|entry| (entry, outcome)).collect()
+    }
+
+    /// Whether the next batch is a part of a rejected one.
+    #[must_use]
+    pub fn is_halving(&self) -> bool {
+        !self.halves.is_empty()
     }
 
     #[must_use]

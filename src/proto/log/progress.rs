@@ -1,13 +1,21 @@
 //! What has become of the entries of a log, and when an entry may be removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Addressees, EntryId, Segment, SinkId, Sinks};
 use super::tally::Tally;
 use crate::kv::causal::Dot;
+use crate::kv::object::Object;
 use crate::mutant::Mutant;
+use ringfort_base::codec::Blob;
+
+/// Of the stored form.
+const VERSION: u8 = 1;
+/// Parked entries of one segment whose own reason is kept. The others show one of these.
+const REASONS_MAX: usize = 16;
+const REASON_BYTES_MAX: usize = 300;
 
 /// What has become of an entry at one sink. Where senders disagree, the later variant counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -19,122 +27,278 @@ pub enum Outcome {
     Delivered,
 }
 
+/// An order to send entries once more.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Again {
+    asked: Tally,
+    answered: Tally,
+}
+
 /// Of one [`Segment`]. It only grows and its merge is a union, so two senders never undo each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     outcomes: BTreeMap<(SinkId, Outcome), Tally>,
+    /// By a random number of the order.
+    again: BTreeMap<(SinkId, u64), Again>,
+    reasons: BTreeMap<(SinkId, Dot), String>,
     /// Entries that owners remove.
     done: Tally,
 }
 
 impl Progress {
+    #[must_use]
+    pub fn encode(&self) -> Blob {
+        Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into())
+    }
+
+    /// The union of an object's siblings. An expired one still tells the truth.
+    #[must_use]
+    pub fn of(object: Option<&Object>) -> Self {
+        let mut all = Self::default();
+        for (_, body) in object.into_iter().flat_map(|object| &object.siblings).filter_map(|sibling| sibling.live(0)) {
+            if let Ok((VERSION, one)) = postcard::from_bytes::<(u8, Self)>(&body.0) {
+                all.merge(&one);
+            }
+        }
+        all
+    }
+
     pub fn merge(&mut self, other: &Self) {
         other.outcomes.iter().for_each(|(of, tally)| self.outcomes.entry(*of).or_default().merge(tally));
+        for (order, Again { asked, answered }) in &other.again {
+            let again = self.again.entry(*order).or_default();
+            again.asked.merge(asked);
+            again.answered.merge(answered);
+        }
+        other.reasons.iter().for_each(|((sink, number), why)| self.explain(*sink, *number, why));
         self.done.merge(&other.done);
     }
 
-    /// None while the entry waits.
+    /// Keeps the greater text and the last entries, so that merges agree in any order.
+    fn explain(&mut self, sink: SinkId, number: Dot, why: &str) {
+        let why = why.get(..why.floor_char_boundary(REASON_BYTES_MAX)).unwrap_or_default();
+        let known = self.reasons.entry((sink, number)).or_default();
+        if why > known.as_str() {
+            why.clone_into(known);
+        }
+        if self.reasons.len() > REASONS_MAX {
+            self.reasons.pop_first();
+        }
+    }
+
+    #[must_use]
+    pub fn reason(&self, sink: SinkId, number: Dot) -> Option<&str> {
+        let of_another = || self.reasons.iter().find(|((of, _), _)| *of == sink).map(|(_, why)| why);
+        self.reasons.get(&(sink, number)).or_else(of_another).map(String::as_str)
+    }
+
+    pub fn record(&mut self, sink: SinkId, number: Dot, outcome: Outcome) {
+        self.outcomes.entry((sink, outcome)).or_default().add(number);
+        let orders = self.again.range_mut((sink, 0)..=(sink, u64::MAX)).map(|(_, again)| again);
+        orders.filter(|again| again.asked.contains(number)).for_each(|again| again.answered.add(number));
+    }
+
+    /// Orders these entries to be sent once more, and returns those that owners still keep.
+    pub fn ask_again(&mut self, sink: SinkId, order: u64, numbers: Tally) -> Tally {
+        let kept = numbers.without(&self.done);
+        if !kept.is_empty() {
+            self.again.entry((sink, order)).or_default().asked.merge(&kept);
+        }
+        kept
+    }
+
+    /// None while the entry has had no answer.
     #[must_use]
     pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<Outcome> {
         let mut tallies = self.outcomes.range((sink, Outcome::Parked)..=(sink, Outcome::Delivered));
         tallies.rfind(|(_, tally)| tally.contains(number)).map(|((_, outcome), _)| *outcome)
     }
 
-    pub fn delivered(&self, sink: SinkId) -> impl Iterator<Item = Dot> {
-        self.outcomes.get(&(sink, Outcome::Delivered)).into_iter().flat_map(Tally::iter)
+    /// The entries that have this outcome.
+    #[must_use]
+    pub fn with(&self, sink: SinkId, outcome: Outcome) -> Tally {
+        let mut tallies = self.outcomes.range((sink, outcome)..=(sink, Outcome::Delivered));
+        let Some((_, found)) = tallies.next().filter(|((_, first), _)| *first == outcome) else {
+            return Tally::default();
+        };
+        tallies.fold(found.clone(), |left, (_, later)| left.without(later))
+    }
+
+    /// Those of `held` that are for this sink, and lack this outcome or a later one.
+    #[must_use]
+    pub fn lacking(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
+        let addressed = held.filter(|number| Addressees::of(number).include(sink)).without(&self.done);
+        let tallies = self.outcomes.range((sink, least)..=(sink, Outcome::Delivered));
+        tallies.fold(addressed, |left, (_, tally)| left.without(tally))
+    }
+
+    /// The same, with those that are to be sent once more.
+    fn open(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
+        let mut open = self.lacking(sink, least, held);
+        for (_, Again { asked, answered }) in self.again.range((sink, 0)..=(sink, u64::MAX)) {
+            open.merge(&asked.common(held).without(answered).without(&self.done));
+        }
+        open
+    }
+
+    /// Those of `held` that must be sent to this sink.
+    #[must_use]
+    pub fn waiting(&self, sink: SinkId, held: &Tally) -> Tally {
+        self.open(sink, Outcome::Parked, held)
+    }
+
+    /// Those that wait, and the parked ones.
+    #[must_use]
+    pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
+        self.open(sink, Outcome::Dropped, held)
     }
 
     #[must_use]
-    pub fn is_done(&self, number: Dot) -> bool {
-        self.done.contains(number)
+    pub fn done(&self) -> &Tally {
+        &self.done
     }
 }
 
 /// A sender's memory of the segments in which it holds entries.
 #[derive(Debug, Default)]
-pub struct Ledger(BTreeMap<Segment, Page>);
+pub struct Ledger {
+    pages: BTreeMap<Segment, Page>,
+    unsaved: BTreeSet<Segment>,
+}
 
 #[derive(Debug, Default)]
 struct Page {
-    known: Progress,
     /// What a write quorum has acknowledged.
     saved: Progress,
+    /// All that this node knows, where that is more.
+    known: Option<Box<Progress>>,
 }
 
 impl Ledger {
+    fn change(&mut self, segment: Segment, change: impl FnOnce(&mut Progress, &mut Progress)) {
+        let page = self.pages.entry(segment).or_default();
+        let mut known = page.known.take().unwrap_or_else(|| Box::new(page.saved.clone()));
+        change(&mut known, &mut page.saved);
+        page.known = Some(known).filter(|known| **known != page.saved);
+        if page.known.is_some() {
+            self.unsaved.insert(segment);
+        } else {
+            self.unsaved.remove(&segment);
+        }
+    }
+
+    /// All that this node knows of a segment, saved or not.
+    #[must_use]
+    pub fn known(&self, segment: Segment) -> Option<&Progress> {
+        self.pages.get(&segment).map(|page| page.known.as_deref().unwrap_or(&page.saved))
+    }
+
     /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once more.
     pub fn learn(&mut self, segment: Segment, stored: &Progress) {
-        self.0.entry(segment).or_default().known.merge(stored);
+        self.change(segment, |known, _| known.merge(stored));
     }
 
-    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome) {
-        self.0.entry(id.segment).or_default().known.outcomes.entry((sink, outcome)).or_default().add(id.number);
+    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome, why: &str) {
+        self.change(id.segment, |known, _| {
+            known.record(sink, id.number, outcome);
+            if outcome == Outcome::Parked {
+                known.explain(sink, id.number, why);
+            }
+        });
     }
 
-    /// Whether the entry must be sent to this sink.
+    /// Those of `held` that must be sent to this sink.
     #[must_use]
-    pub fn is_waiting(&self, sink: SinkId, id: EntryId, addressees: Addressees) -> bool {
-        let is_open = |page: &Page| !page.known.is_done(id.number) && page.known.outcome(sink, id.number).is_none();
-        addressees.include(sink) && self.0.get(&id.segment).is_none_or(is_open)
+    pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
+        self.known(segment).unwrap_or(&Progress::default()).waiting(sink, held)
     }
 
-    /// Marks the entry as done if no sink needs it. Only saved outcomes count: if the entry went and its outcome were lost, the
-    /// balance could not prove the delivery.
-    pub fn try_to_retire(&mut self, id: EntryId, addressees: Addressees, sinks: &Sinks) {
-        let page = self.0.entry(id.segment).or_default();
-        let has_ended = |sink| page.saved.outcome(sink, id.number) > Some(Outcome::Parked);
-        let ended: Vec<bool> = sinks.iter().filter(|sink| addressees.include(*sink)).map(has_ended).collect();
-        let is_needed = ended.contains(&false) && !(Mutant::TrimTooEarly.is_on() && ended.contains(&true));
-        if sinks.know(addressees) && !is_needed {
-            page.known.done.add(id.number);
+    /// Marks those of `held` as done that no sink needs. Only saved outcomes count: if an entry went and its outcome were lost,
+    /// the balance could not prove the delivery.
+    pub fn retire(&mut self, segment: Segment, held: &Tally, sinks: &Sinks) {
+        let saved = &self.pages.entry(segment).or_default().saved;
+        let known = held.filter(|number| sinks.know(Addressees::of(number))).without(&saved.done);
+        let mut free = sinks.iter().fold(known, |free, sink| free.without(&saved.needed(sink, held)));
+        if Mutant::TrimTooEarly.is_on() {
+            sinks.iter().for_each(|sink| free.merge(&saved.with(sink, Outcome::Delivered)));
+        }
+        if !free.is_empty() {
+            self.change(segment, |known, _| known.done.merge(&free));
         }
     }
 
     pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
-        self.0.iter().filter(|(_, page)| page.known != page.saved).map(|(segment, page)| (*segment, &page.known))
+        self.unsaved.iter().filter_map(|segment| Some((*segment, self.known(*segment)?)))
     }
 
-    /// A write of this progress was acknowledged.
+    /// A write quorum holds this progress.
     pub fn saved(&mut self, segment: Segment, progress: &Progress) {
-        if let Some(page) = self.0.get_mut(&segment) {
-            page.known.merge(progress);
-            page.saved.merge(progress);
+        if self.pages.contains_key(&segment) {
+            self.change(segment, |known, saved| [known, saved].into_iter().for_each(|it| it.merge(progress)));
         }
     }
 
     /// Forgets the segments that fail this test. It is told whether a segment has anything to save.
     pub fn retain(&mut self, mut keeps: impl FnMut(Segment, bool) -> bool) {
-        self.0.retain(|segment, page| keeps(*segment, page.known != page.saved));
+        self.pages.retain(|segment, page| keeps(*segment, page.known.is_some()));
+        self.unsaved.retain(|segment| self.pages.contains_key(segment));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Addressees, Dot, EntryId, Ledger, Outcome, Segment, SinkId, Sinks};
+    use super::*;
     use crate::kv::causal::Actor;
-    use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
+    use crate::kv::object::{Content, Sibling, Stamp};
+    use crate::log::change::{Cause, Change};
+    use ringfort_base::codec;
+    use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId, PartitionId};
+
+    const ACTOR: Actor = Actor { node: NodeId(1), incarnation: Incarnation(1) };
 
     #[test]
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
-        let number = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(1) }, counter: 1 };
-        let id = EntryId { segment: Segment::at(BucketId(1), PartitionId(0), 0), number };
         let (mut ledger, mut sinks, [old, new, later]) = (Ledger::default(), Sinks::default(), [1, 2, 3].map(SinkId));
+        let (segment, number) = (Segment::at(BucketId(1), PartitionId(0), 0), Addressees::UpTo(new).number(ACTOR, 1));
+        let (id, held) = (EntryId { segment, number }, Tally::from_iter([number]));
         let is_done_after_a_save = |ledger: &mut Ledger, sinks: &Sinks| {
-            let progress = ledger.0[&id.segment].known.clone();
-            ledger.try_to_retire(id, Addressees::UpTo(new), sinks);
-            assert!(!ledger.0[&id.segment].known.is_done(number));
-            ledger.saved(id.segment, &progress);
-            ledger.try_to_retire(id, Addressees::UpTo(new), sinks);
-            ledger.unsaved().any(|(_, progress)| progress.is_done(number))
+            let progress = ledger.known(segment).unwrap().clone();
+            ledger.retire(segment, &held, sinks);
+            assert!(ledger.known(segment).unwrap().done.is_empty());
+            ledger.saved(segment, &progress);
+            ledger.retire(segment, &held, sinks);
+            ledger.unsaved().any(|(_, progress)| progress.done.contains(number))
         };
         sinks.add(old);
-        ledger.record(old, id, Outcome::Delivered);
+        ledger.record(old, id, Outcome::Delivered, "");
         assert!(!is_done_after_a_save(&mut ledger, &sinks), "this node has not heard of the new sink");
         sinks.add(new);
         sinks.add(later);
-        ledger.record(new, id, Outcome::Parked);
-        assert!(!is_done_after_a_save(&mut ledger, &sinks) && !ledger.is_waiting(new, id, Addressees::UpTo(new)));
-        ledger.record(new, id, Outcome::Dropped);
+        ledger.record(new, id, Outcome::Parked, "no");
+        assert!(!is_done_after_a_save(&mut ledger, &sinks) && ledger.waiting(new, segment, &held).is_empty());
+        let mut order = Progress::default();
+        order.ask_again(old, 9, held.clone());
+        ledger.learn(segment, &order);
+        ledger.record(new, id, Outcome::Dropped, "");
+        assert!(!is_done_after_a_save(&mut ledger, &sinks) && ledger.waiting(old, segment, &held) == held);
+        ledger.record(old, id, Outcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
+    }
+
+    #[test]
+    fn stored_forms_keep_their_bytes() {
+        let (sink, dot, mut progress) = (SinkId(1), Dot { actor: ACTOR, counter: 5 }, Progress::default());
+        progress.record(sink, dot, Outcome::Parked);
+        progress.explain(sink, dot, "no");
+        progress.ask_again(sink, 9, Tally::from_iter([dot]));
+        progress.done.add(Dot { counter: 4, ..dot });
+        assert_eq!(codec::hex(&progress.encode().0), "0101010001010105050101090101010505000101010105026e6f0101010404");
+
+        let content = Content::Value { content_type: "t".to_owned(), body: Blob(b"v"[..].into()) };
+        let version = Sibling { dot, stamp: Stamp(6), expires_ms: Some(7), content };
+        let (key, replaces) = (Blob(b"k"[..].into()), vec![(Stamp(2), dot)]);
+        let change = Change { key, version, replaces, cause: Cause::Write(OpId(8)), logged_ms: 3 };
+        assert_eq!(codec::hex(&change.encode().0), "01016b01010506010700017401760102010105000803");
+        assert_eq!(Change::decode(&change.encode().0), Some(change));
     }
 }

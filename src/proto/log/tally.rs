@@ -1,46 +1,104 @@
 //! A set of entry numbers, kept as ranges for each writer. It has no "last number": an earlier entry may arrive later, or never.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::kv::causal::{Actor, Dot};
 
-/// From the first number of each range to its last. No two ranges of one writer touch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Range {
+    actor: Actor,
+    first: u64,
+    last: u64,
+}
+
+/// Sorted. No two ranges of one writer touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally(BTreeMap<(Actor, u64), u64>);
+pub struct Tally(Vec<Range>);
 
 impl Tally {
-    /// The writer's last range that begins at or below this number.
-    fn range_below(&self, actor: Actor, number: u64) -> Option<(u64, u64)> {
-        self.0.range((actor, 0)..=(actor, number)).next_back().map(|((_, first), last)| (*first, *last))
+    /// The positions of the writer's ranges that share a number with `first..=last`.
+    fn overlapping(&self, actor: Actor, first: u64, last: u64) -> std::ops::Range<usize> {
+        let from = self.0.partition_point(|range| (range.actor, range.last) < (actor, first));
+        from..self.0.partition_point(|range| (range.actor, range.first) <= (actor, last))
     }
 
     #[must_use]
     pub fn contains(&self, number: Dot) -> bool {
-        self.range_below(number.actor, number.counter).is_some_and(|(_, last)| number.counter <= last)
+        !self.overlapping(number.actor, number.counter, number.counter).is_empty()
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.iter().map(|range| range.last - range.first + 1).sum()
     }
 
     pub fn add(&mut self, number: Dot) {
-        self.add_range(number.actor, number.counter, number.counter);
+        self.add_range(Range { actor: number.actor, first: number.counter, last: number.counter });
     }
 
-    fn add_range(&mut self, actor: Actor, mut first: u64, mut last: u64) {
-        while let Some((from, to)) =
-            self.range_below(actor, last.saturating_add(1)).filter(|(_, to)| to.saturating_add(1) >= first)
-        {
-            self.0.remove(&(actor, from));
-            (first, last) = (first.min(from), last.max(to));
-        }
-        self.0.insert((actor, first), last);
+    fn add_range(&mut self, new: Range) {
+        let touched = self.overlapping(new.actor, new.first.saturating_sub(1), new.last.saturating_add(1));
+        let join =
+            |all: Range, one: &Range| Range { first: all.first.min(one.first), last: all.last.max(one.last), ..all };
+        let joined = self.0.get(touched.clone()).into_iter().flatten().fold(new, join);
+        self.0.splice(touched, [joined]);
+    }
+
+    pub fn remove(&mut self, number: Dot) {
+        self.remove_range(Range { actor: number.actor, first: number.counter, last: number.counter });
+    }
+
+    fn remove_range(&mut self, gone: Range) {
+        let hit = self.overlapping(gone.actor, gone.first, gone.last);
+        let ranges = self.0.get(hit.clone()).unwrap_or_default();
+        let below = ranges.first().filter(|it| it.first < gone.first).map(|it| Range { last: gone.first - 1, ..*it });
+        let above = ranges.last().filter(|it| it.last > gone.last).map(|it| Range { first: gone.last + 1, ..*it });
+        self.0.splice(hit, below.into_iter().chain(above));
     }
 
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|((actor, first), last)| self.add_range(*actor, *first, *last));
+        other.0.iter().for_each(|range| self.add_range(*range));
+    }
+
+    #[must_use]
+    pub fn without(mut self, other: &Self) -> Self {
+        other.0.iter().for_each(|range| self.remove_range(*range));
+        self
+    }
+
+    #[must_use]
+    pub fn common(&self, other: &Self) -> Self {
+        self.clone().without(&self.clone().without(other))
+    }
+
+    /// The ranges whose first number passes the test.
+    #[must_use]
+    pub fn filter(&self, keeps: impl Fn(Dot) -> bool) -> Self {
+        Self(self.0.iter().copied().filter(|it| keeps(Dot { actor: it.actor, counter: it.first })).collect())
+    }
+
+    /// The first number of each range.
+    pub fn firsts(&self) -> impl Iterator<Item = Dot> {
+        self.0.iter().map(|it| Dot { actor: it.actor, counter: it.first })
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Dot> {
-        self.0.iter().flat_map(|(&(actor, first), &last)| (first..=last).map(move |counter| Dot { actor, counter }))
+        self.0
+            .iter()
+            .flat_map(|&Range { actor, first, last }| (first..=last).map(move |counter| Dot { actor, counter }))
+    }
+}
+
+impl FromIterator<Dot> for Tally {
+    fn from_iter<I: IntoIterator<Item = Dot>>(numbers: I) -> Self {
+        let mut tally = Self::default();
+        numbers.into_iter().for_each(|number| tally.add(number));
+        tally
     }
 }
 
@@ -65,6 +123,11 @@ mod tests {
                 halves[usize::from(step % 2)].add(number);
                 set.insert(number);
             }
+            let [one, other] = &halves;
+            let only: Tally = one.iter().filter(|number| !other.contains(*number)).collect();
+            let both: Tally = one.iter().filter(|number| other.contains(*number)).collect();
+            assert_eq!((one.clone().without(other), one.common(other)), (only, both), "seed {seed}");
+            assert_eq!(one.count(), one.iter().count() as u64);
             let ([mut merged, other], mut in_order) = (halves, Tally::default());
             merged.merge(&other);
             set.iter().for_each(|number| in_order.add(*number));

@@ -22,6 +22,8 @@ use ringfort_base::limits::{GROUP_BYTES_MAX, MERGED_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge::{SYNC_BUCKETS, sync_bucket};
 
+type Ack = oneshot::Sender<Result<(), NotCommitted>>;
+
 /// Bytes waiting for the journal's writer before new writes are refused with 503.
 const JOURNAL_QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// How long the journal must be idle before the mark behind the last group is synced.
@@ -86,7 +88,7 @@ pub struct Stats {
 
 struct Pending {
     record: Vec<u8>,
-    ack: oneshot::Sender<Result<(), NotCommitted>>,
+    ack: Ack,
 }
 
 #[derive(Default)]
@@ -187,25 +189,30 @@ impl<D: Disk> Journal<D> {
     ///
     /// # Errors
     /// [`NotSubmitted`]; nothing was queued.
-    pub fn submit(
-        &self,
-        record: Vec<u8>,
-        ack: oneshot::Sender<Result<(), NotCommitted>>,
-    ) -> Result<Sequence, NotSubmitted> {
-        if record.len() > self.record_bytes_max {
-            return Err(NotSubmitted::TooLarge { len: record.len() });
+    pub fn submit(&self, record: Vec<u8>, ack: Ack) -> Result<Sequence, NotSubmitted> {
+        self.submit_all([(record, ack)])
+    }
+
+    /// Queues all of these records in order, or none. Returns the sequence of the last.
+    ///
+    /// # Errors
+    /// [`NotSubmitted`].
+    pub fn submit_all<const N: usize>(&self, records: [(Vec<u8>, Ack); N]) -> Result<Sequence, NotSubmitted> {
+        let lengths = records.each_ref().map(|(record, _)| record.len());
+        if let Some(len) = lengths.into_iter().find(|len| *len > self.record_bytes_max) {
+            return Err(NotSubmitted::TooLarge { len });
         }
-        let mut queue = self.shared.lock();
+        let (mut queue, bytes) = (self.shared.lock(), lengths.iter().sum::<usize>());
         if queue.closed {
             return Err(NotSubmitted::Closed);
         }
-        if queue.bytes + record.len() > JOURNAL_QUEUE_BYTES_MAX {
+        if queue.bytes + bytes > JOURNAL_QUEUE_BYTES_MAX {
             return Err(NotSubmitted::Busy);
         }
-        queue.bytes += record.len();
-        let sequence = queue.next_sequence;
-        queue.next_sequence += 1;
-        queue.waiting.push_back(Pending { record, ack });
+        queue.bytes += bytes;
+        queue.next_sequence += N as u64;
+        let sequence = queue.next_sequence - 1;
+        records.into_iter().for_each(|(record, ack)| queue.waiting.push_back(Pending { record, ack }));
         let enough = queue.waiting.len() >= queue.wanted;
         drop(queue);
         if enough {

@@ -22,6 +22,7 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::log::entry::LOG_BIT;
 
 /// Journal written since the index was last proven before it is proven again, so that replay stays about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
@@ -182,6 +183,7 @@ pub struct Follower<I> {
 impl<I: Index> writer::Follower for Follower<I> {
     fn committed(&mut self, records: Vec<Vec<u8>>, last: Sequence, behind: Position) {
         self.shared.feeds.committed(&records);
+        self.shared.log_events.committed(&records);
         let bytes = records.iter().map(|record| record.len() as u64).sum();
         let mut queue = self.progress.lock();
         if let Some(batch) = queue.batches.back_mut().filter(|batch| !batch.is_full()) {
@@ -295,7 +297,9 @@ impl<I: Index> IndexWriter<I> {
             Work::Apply(batch) => self.apply(&batch),
             Work::Rest => self.settle().map(|()| self.free_memory()),
             Work::Purge(Purge::Bucket(bucket)) => PartitionId::all().try_for_each(|id| self.purge(id, bucket)),
-            Work::Purge(Purge::Others(there, below)) => self.purge_others(&there, below),
+            Work::Purge(Purge::Others(there, below)) => [0, LOG_BIT]
+                .into_iter()
+                .try_for_each(|bit| self.purge_others(&there, BucketId(bit), BucketId(below.0 | bit))),
             Work::End if self.progress.lock().held => Ok(()),
             Work::Settle | Work::End => self.settle(),
         }
@@ -395,9 +399,9 @@ impl<I: Index> IndexWriter<I> {
         Ok(())
     }
 
-    fn purge_others(&mut self, there: &BTreeSet<BucketId>, below: BucketId) -> Result<(), IndexError> {
+    fn purge_others(&mut self, there: &BTreeSet<BucketId>, least: BucketId, below: BucketId) -> Result<(), IndexError> {
         for partition in PartitionId::all() {
-            let mut from = IndexKey::in_partition(partition, BucketId(0), &[]).as_bytes().to_vec();
+            let mut from = IndexKey::in_partition(partition, least, &[]).as_bytes().to_vec();
             let to = IndexKey::in_partition(partition, below, &[]);
             while from.as_slice() < to.as_bytes() {
                 let mut first = None;

@@ -121,6 +121,7 @@ pub fn open<D: Disk, I: Index>(
     let shared = Arc::new(Shared {
         damage: Damage::default(),
         feeds: super::feeds::Feeds::default(),
+        log_events: super::logs::LogEvents::default(),
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,

@@ -145,7 +145,7 @@ fn a_read_sees_only_what_is_durable_and_a_write_builds_on_what_is_newest() {
     assert_eq!(seen.as_deref(), Some("new"), "the journal keeps the order");
     let (confirmed, ()) = store.update(&place("a"), |_, _| Decision::Confirm(())).unwrap();
     let mut confirmed = confirmed.expect("the new value is not durable yet");
-    assert!(confirmed.0.try_recv().is_err());
+    assert!(confirmed.own.try_recv().is_err());
     rig.gate.set(false);
     first.durable_blocking().unwrap();
     confirmed.durable_blocking().unwrap();

@@ -9,7 +9,7 @@ use super::{Job, Node, ReplyTo, Then};
 use crate::control::{Change, View};
 use crate::disk::{KeyId, Record};
 use crate::io::{Event, Io, host_of};
-use crate::log::{About, Entry, encode, progress_in};
+use crate::log::{About, Entry, progress_in};
 use crate::queue::Us;
 use crate::wire::Ask;
 use ringfort_base::codec::Blob;
@@ -22,6 +22,7 @@ use ringfort_proto::kv::quorum::write::{self, Write};
 use ringfort_proto::log::delivery::{Answer, Delivery};
 use ringfort_proto::log::entry::{Addressees, EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::{Ledger, Progress};
+use ringfort_proto::log::tally::Tally;
 
 const SAVE_EVERY: Us = 1_000_000;
 const BATCH_ENTRIES: usize = 16;
@@ -30,7 +31,7 @@ const POSTS_IN_A_TICK: usize = 8;
 /// All of it is in memory, and dies with the process.
 #[derive(Default)]
 pub struct Sender {
-    numbers: BTreeMap<(Actor, usize, PartitionId), u64>,
+    numbers: BTreeMap<(Actor, usize, PartitionId, Addressees), u64>,
     ledger: Ledger,
     /// With the answer that is on its way.
     deliveries: BTreeMap<SinkId, (Delivery<KeyId>, Option<Answer>)>,
@@ -70,9 +71,9 @@ impl Node {
 
     fn new_entry(&mut self, io: &mut Io, key: KeyId, addressees: Addressees, about: About) -> Logged {
         let (bucket, partition) = (io.bucket_of[usize::from(key)], io.partition_of[usize::from(key)]);
-        let counter = self.sender.numbers.entry((self.actor, bucket, partition)).or_default();
+        let counter = self.sender.numbers.entry((self.actor, bucket, partition, addressees)).or_default();
         *counter += 1;
-        let number = Dot { actor: self.actor, counter: *counter };
+        let number = addressees.number(self.actor, *counter);
         let id = EntryId { segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)), number };
         if !io.changes.progress.contains_key(&id.segment) {
             let place = io.new_place(key);
@@ -96,14 +97,6 @@ impl Node {
         progress_in(self.disk.durable.objects[usize::from(io.changes.progress[&segment])].as_deref())
     }
 
-    /// Whether this is an entry that no sink needs.
-    pub(super) fn is_done(&self, io: &Io, place: KeyId) -> bool {
-        io.changes
-            .entries
-            .get(&place)
-            .is_some_and(|entry| self.stored_progress(io, entry.id.segment).is_done(entry.id.number))
-    }
-
     /// Whether this node is the first owner that it believes alive. Two may believe so.
     fn sends(&self, io: &Io, view: &View, key: KeyId) -> bool {
         let numbers = view.buckets[io.bucket_of[usize::from(key)]].numbers;
@@ -120,7 +113,7 @@ impl Node {
         for place in held {
             let id = io.changes.entries[&place].id;
             let progress: &Progress = stored.entry(id.segment).or_insert_with(|| self.stored_progress(io, id.segment));
-            if progress.is_done(id.number) {
+            if progress.done().contains(id.number) {
                 self.submit(io, Record::Forgotten(place), None);
             } else if self.sends(io, view, place) {
                 mine.push(place);
@@ -146,12 +139,13 @@ impl Node {
         for _ in 0..POSTS_IN_A_TICK {
             if let Some(answer) = on_its_way.take() {
                 for (place, outcome) in delivery.answered(answer, now_ms) {
-                    ledger.record(sink, io.changes.entries[&place].id, outcome);
+                    ledger.record(sink, io.changes.entries[&place].id, outcome, "");
                 }
                 io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
             }
             let waits = |place: &KeyId| {
-                ledger.is_waiting(sink, io.changes.entries[place].id, io.changes.entries[place].addressees)
+                let EntryId { segment, number } = io.changes.entries[place].id;
+                !ledger.waiting(sink, segment, &Tally::from_iter([number])).is_empty()
             };
             let Some(batch) =
                 delivery.next(now_ms, || mine.iter().copied().filter(waits).take(BATCH_ENTRIES).collect())
@@ -167,14 +161,14 @@ impl Node {
 
     fn save_and_copy(&mut self, io: &mut Io, view: &View, mine: &[KeyId]) {
         for entry in mine.iter().map(|place| &io.changes.entries[place]) {
-            self.sender.ledger.try_to_retire(entry.id, entry.addressees, &view.sinks);
+            self.sender.ledger.retire(entry.id.segment, &Tally::from_iter([entry.id.number]), &view.sinks);
         }
         let unsaved: Vec<_> =
             self.sender.ledger.unsaved().map(|(segment, progress)| (segment, progress.clone())).collect();
         for (segment, mut progress) in unsaved {
             let place = io.changes.progress[&segment];
             progress.merge(&progress_in(self.disk.newest.objects[usize::from(place)].as_deref()));
-            let object = self.version_of(io, place, encode(&progress));
+            let object = self.version_of(io, place, progress.encode());
             self.write_own(io, (place, object), Purpose::Save(segment, progress));
         }
         for (sink, key) in view.to_copy.iter().copied() {

@@ -105,7 +105,7 @@ impl Node {
         }
         let held = self.disk.newest.objects[usize::from(place)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
-        let record = if held.is_some_and(|held| **held == merged) || self.is_done(io, place) {
+        let record = if held.is_some_and(|held| **held == merged) {
             Record::Barrier
         } else {
             Record::Object(place, Arc::new(merged))
@@ -139,7 +139,7 @@ impl Node {
         }
         let held = self.disk.newest.objects[usize::from(place)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
-        if held.is_none_or(|held| **held != merged) && !self.is_done(io, place) {
+        if held.is_none_or(|held| **held != merged) {
             self.submit(io, Record::Object(place, Arc::new(merged)), None);
         }
         true

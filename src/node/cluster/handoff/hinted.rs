@@ -172,6 +172,7 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Merged(_)
             | Response::Changes(_)
             | Response::Lease(_)
+            | Response::Sink(_)
             | Response::Task(_) => return None,
         }
     }

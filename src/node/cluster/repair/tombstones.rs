@@ -180,6 +180,7 @@ impl Node {
                 | Response::Merged(_)
                 | Response::Changes(_)
                 | Response::Lease(_)
+                | Response::Sink(_)
                 | Response::Task(_) => {
                     // The next try has to go higher than one that came to nothing.
                     node.0.store.raise_floor(partition, answer.floor);

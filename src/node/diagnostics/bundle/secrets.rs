@@ -12,6 +12,7 @@ use crate::access::TOKEN_PREFIX;
 use ringfort_base::codec;
 use ringfort_proto::cluster::invite;
 use ringfort_proto::control::State;
+use ringfort_proto::log::sink;
 
 /// Bytes of a secret that are looked for: more than chance, less than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
@@ -38,6 +39,8 @@ impl Secrets {
         });
         let birth =
             state.birth.as_ref().map(|birth| ("the secret of the cluster".to_owned(), birth.context_secret.to_vec()));
+        let of_sinks = state.sections.sinks.by_name.values().filter_map(|it| sink::signing_key(it.secret.as_ref()?));
+        let of_sinks = of_sinks.map(|key| ("the secret of a sink".to_owned(), key));
         // The word before the credential, such as `Bearer`, is no secret.
         let of_sources = state
             .sections
@@ -46,7 +49,7 @@ impl Secrets {
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
         let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
         Self::new(
-            keys.chain(birth),
+            keys.chain(birth).chain(of_sinks),
             password.map(|password| ("the password for the mail relay", password)).into_iter().chain(of_sources),
         )
     }

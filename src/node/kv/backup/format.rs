@@ -6,6 +6,7 @@
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values, as an export has them
 //! {"key":"a","value":1}
+//! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
 //! {"end":{"lines":4,"sha256":"…"}}                                  of all lines before
 //! ```
 //! Whoever reads one gets to the last line or does not trust it.
@@ -19,12 +20,14 @@ use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
 use crate::documents::backup::SavedVersion;
+use crate::sinks::saved::SavedChange;
 use ringfort_base::checksum::Running;
 use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
 use ringfort_base::{codec, compressed};
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
@@ -62,6 +65,9 @@ pub struct Access {
     /// Without their secrets. Their tasks are not among `tasks`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, sources::definition::Document>,
+    /// Without their secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sinks: BTreeMap<String, sink::Document>,
 }
 
 /// A task without its ledger.
@@ -107,6 +113,8 @@ pub enum Part {
     Version(SavedVersion),
     /// Before the values of a bucket.
     Bucket(BucketHead),
+    /// These stand after the last bucket.
+    Undelivered(SavedChange),
     /// The last one.
     End(End),
 }

@@ -1,6 +1,7 @@
 //! Restores: a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
 //! anything is changed, and nothing that is there is replaced. Clients get 503 until all values are back.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Seek;
 use std::sync::Arc;
@@ -24,8 +25,11 @@ use ringfort_base::time;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::log::sink;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
+
+const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
 
 /// What is wanted of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,6 +75,7 @@ struct Contents {
     buckets: Vec<BucketHead>,
     /// Values of the buckets that are wanted.
     rows: u64,
+    has_undelivered: bool,
 }
 
 impl RestoreOptions {
@@ -135,6 +140,7 @@ impl Contents {
                         is_wanted = options.wants(&bucket.name);
                         contents.buckets.push(bucket);
                     }
+                    Part::Undelivered(_) => contents.has_undelivered = true,
                     Part::Version(_) | Part::End(_) => {}
                 },
             }
@@ -194,6 +200,7 @@ impl Restore {
         let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
         let tasks = std::mem::take(&mut contents.access.tasks);
         let sources = std::mem::take(&mut contents.access.sources);
+        let sinks = std::mem::take(&mut contents.access.sinks);
         // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
         // buckets that are half full.
         let mut access = is_whole.then_some(contents.access);
@@ -208,10 +215,10 @@ impl Restore {
             let (backups, claim, buckets) = (Arc::clone(&backups), Arc::clone(&claim), buckets.clone());
             move || {
                 let _place = place;
-                store(&backups, &claim, &file, &options, buckets, progress)
+                Ok((store(&backups, &claim, &file, &options, buckets, progress)?, file))
             }
         });
-        let stored = stored.await?;
+        let (stored, file) = stored.await?;
         (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
         if let Some(access) = access {
             backups.restore_access(&caller, access, &mut report).await?;
@@ -228,6 +235,9 @@ impl Restore {
         }
         for (name, source) in if is_whole { sources } else { Default::default() } {
             backups.restore_source(&caller, name, &source, &mut report).await?;
+        }
+        if is_whole {
+            backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
         }
         claim.open(&buckets).await?;
         Ok(report)
@@ -288,6 +298,46 @@ impl Backups {
         let (definition, task) = (saved.parse()?, saved.task(&name)?);
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
         self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
+    }
+
+    async fn restore_sinks(
+        &self,
+        caller: &Caller,
+        sinks: BTreeMap<String, sink::Document>,
+        file: Option<File>,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        let mut restored = Vec::new();
+        for (name, saved) in sinks {
+            self.control.recheck(caller)?;
+            if self.control.state().sink(&name).is_ok() {
+                report.kept.push(format!("sink {name}"));
+            } else {
+                self.sinks.restore(caller, name.clone(), saved).await?;
+                restored.push(name);
+            }
+        }
+        let Some(mut file) = file else { return Ok(()) };
+        let (sinks, runtime) = (Arc::clone(&self.sinks), tokio::runtime::Handle::current());
+        worker::block("restoring undelivered changes", move || {
+            file.rewind().map_err(refused)?;
+            let (mut reader, mut page, mut bytes) = (Reader::open(&file).map_err(refused)?, Vec::new(), 0);
+            while let Some(line) = reader.next_line().map_err(refused)? {
+                if let Line::Part(part) = line
+                    && let Part::Undelivered(change) = *part
+                    && restored.contains(&change.sink)
+                {
+                    bytes += change.entry.len();
+                    page.push(change);
+                }
+                if bytes > UNDELIVERED_BYTES_AT_ONCE {
+                    bytes = 0;
+                    runtime.block_on(sinks.restore_changes(std::mem::take(&mut page)))?;
+                }
+            }
+            runtime.block_on(sinks.restore_changes(page))
+        })
+        .await
     }
 
     /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.

@@ -26,7 +26,7 @@ impl Answered {
     }
 
     /// The answer to an operation.
-    pub(super) fn find(&self, op: OpId) -> Option<Done> {
+    pub(crate) fn find(&self, op: OpId) -> Option<Done> {
         let answers = self.0.lock();
         answers.iter().rev().find(|(known, _)| *known == op).map(|(_, done)| done.clone())
     }

@@ -3,6 +3,7 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use std::ops::Range;
 
 use crate::cluster::view::{Lane, Waiting, now_ms};
 use crate::kv::Keys;
@@ -44,8 +45,8 @@ struct Batch {
 struct Message {
     to: Owners,
     merges: Vec<Merge>,
-    /// Index, epoch and round of the write behind each merge.
-    writes: Vec<(usize, u64, u32)>,
+    /// Index, epoch and round of each write, and the positions of its merges: perhaps a log entry, and then its value.
+    writes: Vec<(usize, u64, u32, Range<usize>)>,
     bytes: usize,
 }
 
@@ -88,8 +89,8 @@ impl Batch {
         let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
         for (at, run) in self.writes.iter_mut().enumerate() {
             run.perform(&self.kv, &mut |step| match step {
-                Step::Send { to, merge, round } => pack(&mut messages, room, to, merge, (at, round)),
-                Step::Sync { pending, round } => syncs.push((at, round, pending)),
+                Step::Send { to, merge, entry, round } => pack(&mut messages, room, to, (entry, merge), (at, round)),
+                Step::Sync { pending, round, nth } => syncs.push((at, round, nth, pending)),
                 Step::Reach { view, until_ms } => {
                     let kv = self.kv.clone();
                     self.waits.push(Box::pin(async move {
@@ -106,6 +107,7 @@ impl Batch {
     }
 
     fn send(&self, Message { to, merges, writes, .. }: Message) {
+        let count = merges.len();
         let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
             Ok([Merge { place, object, epoch, floor }]) => (epoch, floor, Request::Merge { place, object, round: 0 }),
             Err(merges) => (0, 0, Request::Merges(merges)),
@@ -116,29 +118,40 @@ impl Batch {
         for from in to {
             let (answer, writes) = (self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
             self.waits.push(Box::pin(async move {
-                let (answer, count) = (answer.await.ok(), writes.len());
-                let event = |(nth, (at, epoch, round))| {
-                    let merged = answer.as_ref().map_or(Some(Merged::Refused), |answer| outcome(answer, nth, count));
+                let answer = answer.await.ok();
+                let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
+                    let of = |nth| answer.as_ref().map_or(Some(Merged::Refused), |answer| outcome(answer, nth, count));
+                    let value = merges.next_back().and_then(of);
+                    let merged = merges.map(of).find(|entry| !matches!(entry, Some(Merged::Held(_)))).unwrap_or(value);
                     let view = answer.as_ref().map_or(0, |answer| answer.view);
                     (at, Event::Owner { from, epoch, round, view, merged })
                 };
-                writes.into_iter().enumerate().map(event).collect()
+                writes.into_iter().map(event).collect()
             }));
         }
     }
 }
 
 /// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new one.
-fn pack(messages: &mut Vec<Message>, room: usize, mut to: Owners, merge: Merge, (at, round): (usize, u32)) {
+fn pack(
+    messages: &mut Vec<Message>,
+    room: usize,
+    mut to: Owners,
+    (entry, merge): (Option<Box<Merge>>, Merge),
+    (at, round): (usize, u32),
+) {
     to.sort_unstable();
-    let (bytes, write) = (merge.bytes_about(), (at, merge.epoch, round));
+    let (bytes, epoch) = (merge.bytes_about() + entry.as_ref().map_or(0, |entry| entry.bytes_about()), merge.epoch);
+    let add = |message: &mut Message| {
+        let first = message.merges.len();
+        message.merges.extend(entry.map(|entry| *entry));
+        message.merges.push(merge);
+        message.writes.push((at, epoch, round, first..message.merges.len()));
+        message.bytes += bytes;
+    };
     match messages.iter_mut().rfind(|message| message.bytes + bytes <= room && message.to == to) {
-        Some(message) => {
-            message.merges.push(merge);
-            message.writes.push(write);
-            message.bytes += bytes;
-        }
-        None => messages.push(Message { to, merges: vec![merge], writes: vec![write], bytes }),
+        Some(message) => add(message),
+        None => add(messages.push_mut(Message { to, merges: Vec::new(), writes: Vec::new(), bytes: 0 })),
     }
 }
 
@@ -155,14 +168,14 @@ fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Option<Merged> {
 }
 
 /// Waits for this node's journal. The newest record goes first, so that the task wakes once.
-async fn synced(syncs: Vec<(usize, u32, Option<Pending>)>) -> Vec<(usize, Event)> {
+async fn synced(syncs: Vec<(usize, u32, u32, Option<Pending>)>) -> Vec<(usize, Event)> {
     let mut events = Vec::with_capacity(syncs.len());
-    for (at, round, pending) in syncs.into_iter().rev() {
+    for (at, round, nth, pending) in syncs.into_iter().rev() {
         let is_durable = match pending {
             Some(pending) => pending.durable().await.is_ok(),
             None => true,
         };
-        events.push((at, Event::Journal { round, is_durable }));
+        events.push((at, Event::Journal { round, nth, is_durable }));
     }
     events
 }
@@ -186,7 +199,7 @@ mod tests {
                 &mut messages,
                 room * merge.bytes_about(),
                 Owners::from_slice(&to.map(NodeId)),
-                merge.clone(),
+                (None, merge.clone()),
                 (at, 0),
             );
         }

@@ -66,9 +66,11 @@ struct Run<'r> {
 fn input_of(failure: &Failure) -> forward::Input {
     match failure {
         Failure::Refused(_) | Failure::TooLarge { .. } => forward::Input::Failed,
-        Failure::Busy | Failure::DiskFull { .. } | Failure::Corrupt(_) | Failure::NoQuorum { .. } => {
-            forward::Input::Undone
-        }
+        Failure::Busy
+        | Failure::LogFull
+        | Failure::DiskFull { .. }
+        | Failure::Corrupt(_)
+        | Failure::NoQuorum { .. } => forward::Input::Undone,
     }
 }
 

@@ -302,6 +302,7 @@ impl Run {
                 | Response::Merged(_)
                 | Response::Changes(_)
                 | Response::Lease(_)
+                | Response::Sink(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -15,7 +15,6 @@ use crate::kv::mint::{Minted, Rule, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::quorum::{Owners, write};
@@ -37,8 +36,8 @@ impl Keys {
 
     /// Mints the version and starts to replicate it. This node must hold what the write replaces.
     pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
-        let floor = self.0.store.floor(wanted.place.partition());
-        let Minted { version, pending } = self.mint(&wanted.place, &wanted.update, Rule::Always)?;
+        let (view, floor) = (self.view(), self.0.store.floor(wanted.place.partition()));
+        let Minted { version, pending } = self.mint(&view, &wanted.place, &wanted.update, Rule::Always)?;
         let version = version.ok_or(NodeError::Unknown)?;
         let (tell, told) = oneshot::channel();
         if version.is_repeat
@@ -46,7 +45,7 @@ impl Keys {
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
-            self.replicate(Run::begin(self, wanted, version, floor, pending, tell)?);
+            self.replicate(Run::begin(self, view, wanted, version, floor, pending, tell)?);
         }
         Ok(told)
     }
@@ -94,18 +93,19 @@ pub(super) enum Step {
     Send {
         to: Owners,
         merge: Merge,
+        /// The log entry. An owner counts only if it holds this too.
+        entry: Option<Box<Merge>>,
         round: u32,
     },
     /// Wait for this node's journal.
     Sync {
         pending: Option<Pending>,
         round: u32,
+        /// How many entries the write has got for new sinks.
+        nth: u32,
     },
     /// An owner is ahead: wait until this node's view has come as far.
-    Reach {
-        view: u64,
-        until_ms: u64,
-    },
+    Reach { view: u64, until_ms: u64 },
 }
 
 /// What a batch reports to a write.
@@ -113,6 +113,7 @@ pub(super) enum Step {
 pub(super) enum Event {
     Journal {
         round: u32,
+        nth: u32,
         is_durable: bool,
     },
     /// An owner answers what was sent in that epoch and round.
@@ -134,18 +135,16 @@ pub(crate) struct Run {
     core: Write,
     /// The view whose rules are counted: what is asked speaks of its epoch.
     view: Arc<View>,
-    context: Context,
-    stamp: Stamp,
     /// What was minted, of which all that is sent has heard.
-    dot: Dot,
-    /// See [`Version::is_repeat`].
-    is_repeat: bool,
+    version: Version,
     /// The partition's floor before the object was read that is sent.
     floor: u64,
     /// How far the view of an owner has come that refused it.
     ahead: u64,
     /// The [`Step::Sync`] of the newest version, until the batch takes it.
     sync: Option<Step>,
+    /// See [`Step::Sync`].
+    syncs: u32,
     /// An owner that needs the object once more, as it stands here now.
     again: Option<NodeId>,
     /// The pauses of the process before the write began.
@@ -156,21 +155,20 @@ pub(crate) struct Run {
 impl Run {
     fn begin(
         kv: &Keys,
+        view: Arc<View>,
         wanted: WriteRequest,
         version: Version,
         floor: u64,
         pending: Option<Pending>,
         tell: oneshot::Sender<Result<Done, NodeError>>,
     ) -> Result<Self, NodeError> {
-        let Version { object, dot, context, stamp, is_repeat } = version;
-        let view = kv.view();
         let rules = write_rules(&view, &wanted.place, wanted.w).ok_or_else(|| bucket_gone(&wanted.place))?;
-        let wins = (wanted.update.kind == Kind::Lww).then_some((stamp, dot));
+        let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let (me, deadline_ms) = (kv.me(), wanted.deadline_ms);
-        let core = Write::new(me, rules, object, wins, now_ms(), deadline_ms);
-        let sync = Some(Step::Sync { pending, round: core.round() });
+        let core = Write::new(me, rules, Arc::clone(&version.object), wins, now_ms(), deadline_ms);
+        let sync = Some(Step::Sync { pending, round: core.round(), nth: 0 });
         let (ahead, again, pauses, tell) = (0, None, pulse::standstills(), Some(tell));
-        Ok(Self { wanted, core, view, context, stamp, dot, is_repeat, floor, ahead, sync, again, pauses, tell })
+        Ok(Self { wanted, core, view, version, floor, ahead, sync, syncs: 0, again, pauses, tell })
     }
 
     pub(super) fn is_answered(&self) -> bool {
@@ -188,7 +186,10 @@ impl Run {
             _ if self.core.is_done() => return,
             Event::Timer if self.wakes_at_ms() > Some(now_ms) => return,
             Event::Timer => return self.core.handle_timeout(now_ms),
-            Event::Journal { round, is_durable: true } => (kv.me(), write::Input::Held { round, top: None }),
+            // The journal answers in order, so only its last answer covers the newest entry.
+            Event::Journal { is_durable: true, nth, .. } if nth != self.syncs => return,
+            Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => (kv.me(), write::Input::Refused),
+            Event::Journal { round, is_durable: true, .. } => (kv.me(), write::Input::Held { round, top: None }),
             Event::Journal { .. } => (kv.me(), write::Input::Refused),
             // The owner was asked again in the new epoch, and that answer counts.
             Event::Owner { epoch, .. } if epoch != self.epoch() => return,
@@ -211,6 +212,10 @@ impl Run {
             },
         };
         self.core.handle(from, input, now_ms);
+    }
+
+    fn is_durable_here(&self, kv: &Keys) -> bool {
+        kv.0.store.read(&self.wanted.place).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
     }
 
     /// The one whose rules are counted.
@@ -249,7 +254,10 @@ impl Run {
                     out(self.send(owners, &object, round));
                     continue;
                 }
-                write::Effect::Hint { to } => kv.0.cluster.missed(to, &self.wanted.place),
+                write::Effect::Hint { to } => {
+                    self.version.entry.iter().for_each(|entry| kv.0.cluster.missed(to, &entry.place));
+                    kv.0.cluster.missed(to, &self.wanted.place);
+                }
                 write::Effect::Remint { above } => self.remint(kv, above),
                 write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
                 write::Effect::Answer(answer) => self.answer(kv, answer),
@@ -259,17 +267,19 @@ impl Run {
     }
 
     fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
-        let (place, epoch, floor) = (&self.wanted.place, self.epoch(), self.floor);
-        let merge = Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor };
-        Step::Send { to, merge, round }
+        let (epoch, floor) = (self.epoch(), self.floor);
+        let merge =
+            |place, object| Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor };
+        let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.place, &entry.object)));
+        Step::Send { to, merge: merge(&self.wanted.place, object), entry, round }
     }
 
     fn answer(&mut self, kv: &Keys, answer: write::Answer) {
         let result = match answer {
             write::Answer::Ok { acked_by } => {
-                let (update, context) = (&self.wanted.update, self.context.clone());
-                let done = Done { context, stamp: self.stamp, acked_by };
-                if update.keyed && update.kind == Kind::Lww {
+                let (update, context) = (&self.wanted.update, self.version.context.clone());
+                let done = Done { context, stamp: self.version.stamp, acked_by };
+                if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
                     kv.0.answered.keep(update.op, done.clone());
                 }
                 Ok(done)
@@ -287,7 +297,7 @@ impl Run {
         let (store, place) = (&kv.0.store, &self.wanted.place);
         self.floor = store.floor(place.partition());
         let newest = store.newest(place).ok().flatten();
-        newest.filter(|object| object.context.covers(self.dot))
+        newest.filter(|object| object.context.covers(self.version.dot))
     }
 
     /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
@@ -300,17 +310,33 @@ impl Run {
         let owns = kv.owns(&self.wanted.place);
         let WriteRequest { place, update, .. } = &self.wanted;
         let floor = kv.0.store.floor(place.partition());
-        let rule = Rule::Above { stamp: above, repeats: self.is_repeat.then_some(self.dot) };
+        let rule = Rule::Above { stamp: above, repeats: self.version.is_repeat.then_some(self.version.dot) };
         if !given_up
             && owns
-            && let Ok(Minted { version: Some(Version { object, dot, context, stamp, .. }), pending }) =
-                kv.mint(place, update, rule)
+            && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, place, update, rule)
         {
-            (self.context, self.stamp, self.dot, self.floor) = (context, stamp, dot, floor);
-            self.core.resend(object, (stamp, dot), now_ms());
-            self.sync = Some(Step::Sync { pending, round: self.core.round() });
+            self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), now_ms());
+            (self.version, self.floor) = (version, floor);
+            self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs });
         } else {
             self.core.handle(kv.me(), write::Input::Refused, now_ms());
+        }
+    }
+
+    /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so its entry must name that sink.
+    fn fit_entry(&mut self, kv: &Keys) {
+        let WriteRequest { place, update, .. } = &self.wanted;
+        let to = self.view.log_of(place.bucket());
+        if self.is_answered() || to == self.version.entry.as_ref().map(|entry| entry.to) {
+            return;
+        }
+        self.version.entry = None;
+        let Some(to) = to else { return };
+        self.core.await_own_journal();
+        self.syncs += 1;
+        match kv.log_again(to, place, update, &mut self.version) {
+            Ok(pending) => self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs }),
+            Err(_) => self.answer(kv, write::Answer::Unknown { acked_by: Vec::new() }),
         }
     }
 
@@ -320,6 +346,7 @@ impl Run {
             && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
         {
             self.view = Arc::clone(view);
+            self.fit_entry(kv);
             // New owners know no floor of before: they get what was read in their epoch. What the own journal refused
             // nobody is sent any more.
             if let Some(object) = self.read_again(kv) {

@@ -145,7 +145,7 @@ impl Keys {
             written.set(Effect::of_writing_over(Some(old)));
             is_there(old, &update.action, existing, now_ms)
         };
-        let Minted { version, pending } = self.mint(&place, &update, Rule::Unless(&is_there))?;
+        let Minted { version, pending } = self.mint(&view, &place, &update, Rule::Unless(&is_there))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
         let (epoch, wanted) = (assignment.epoch, WriteRequest::new(place, update, None));
         Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))

@@ -80,6 +80,12 @@ pub enum Code {
     BackupFailed,
     /// A source cannot import its file.
     SourceFailed,
+    /// Changes have waited longer than their sink allows.
+    SinkBehind,
+    /// A receiver has rejected changes.
+    SinkParked,
+    /// The change log has reached its limit.
+    LogFull,
     /// A new release failed on a node.
     UpdateFailed,
     /// Lines of the log were dropped.
@@ -87,7 +93,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 39] = [
+pub const CODES: [Code; 42] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -125,6 +131,9 @@ pub const CODES: [Code; 39] = [
     Code::CertificateEnds,
     Code::BackupFailed,
     Code::SourceFailed,
+    Code::SinkBehind,
+    Code::SinkParked,
+    Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
 ];
@@ -319,6 +328,9 @@ impl Code {
             Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
+            Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
+            Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
+            Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
             // Counted now and then: a storm is over when there was none for a minute.

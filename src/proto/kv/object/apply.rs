@@ -165,7 +165,9 @@ fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     }
 }
 
-fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
+/// The sibling that an update makes.
+#[must_use]
+pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling {
     let (content, ttl_ms) = match &update.action {
         Action::Put { content_type, body, ttl_ms } => {
             (Content::Value { content_type: content_type.clone(), body: body.clone() }, *ttl_ms)

@@ -1,0 +1,129 @@
+//! A change as a CloudEvent in JSON.
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use ringfort_base::id::ClusterId;
+use ringfort_base::{codec, time};
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::object::Stamp;
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_proto::log::entry::EntryId;
+
+#[derive(Default, Serialize)]
+struct Event<'e> {
+    specversion: &'e str,
+    id: String,
+    source: String,
+    r#type: &'e str,
+    subject: String,
+    time: String,
+    bucket: &'e str,
+    version: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keybase64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    op: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    copy: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    replaces: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expirytime: Option<String>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    datacontenttype: &'e str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    contentencoding: &'e str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data_base64: Option<String>,
+}
+
+/// Sorts as an `lww` bucket does, in any collation: all parts have a fixed width and there is no punctuation.
+fn version(stamp: Stamp, Dot { actor, counter }: Dot) -> String {
+    format!("{:016x}{:016x}{:016x}{counter:016x}", stamp.0, actor.node.0, actor.incarnation.0)
+}
+
+/// CloudEvents allows no control characters in an attribute.
+fn as_text(key: &[u8]) -> Option<&str> {
+    std::str::from_utf8(key).ok().filter(|text| !text.contains(char::is_control))
+}
+
+pub(super) fn subject(key: &[u8]) -> String {
+    as_text(key).map_or_else(|| percent_encode(key, NON_ALPHANUMERIC).to_string(), str::to_owned)
+}
+
+impl<'e> Event<'e> {
+    fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
+        let text = std::str::from_utf8(body).ok().filter(|_| coding.is_empty());
+        let says_json = content_type.to_ascii_lowercase().contains("json");
+        // Whoever sends JSON with curl's `-d` names a form without knowing it.
+        let may_be_json = says_json || content_type.is_empty() || content_type.ends_with("urlencoded");
+        let json = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
+        (self.datacontenttype, self.contentencoding) = (content_type, coding);
+        if let Some(json) = json {
+            // Valid JSON has line ends only where a space does as well.
+            self.data = RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok();
+            self.datacontenttype = if says_json { content_type } else { "application/json" };
+        } else if let Some(text) = text.filter(|text| !says_json && !text.contains('\0')) {
+            self.data = serde_json::value::to_raw_value(text).ok();
+            // Without a type a reader takes `data` for JSON.
+            self.datacontenttype = if content_type.is_empty() { "text/plain" } else { content_type };
+        } else {
+            self.data_base64 = Some(codec::base64(body));
+        }
+    }
+}
+
+pub(super) fn render(cluster: ClusterId, id: EntryId, bucket: &str, change: &Change) -> Box<RawValue> {
+    let (sibling, key) = (&change.version, &change.key.0);
+    let mut event = Event {
+        specversion: "1.0",
+        id: id.to_string(),
+        source: format!("/ringfort/{cluster}/{bucket}"),
+        r#type: "ringfort.delete",
+        subject: subject(key),
+        time: time::rfc3339(sibling.at_ms()),
+        bucket,
+        version: version(sibling.stamp, sibling.dot),
+        keybase64: as_text(key).is_none().then(|| codec::base64(key)),
+        op: if let Cause::Write(op) = change.cause { Some(format!("{:032x}", op.0)) } else { None },
+        copy: change.cause == Cause::Copy,
+        replaces: change.replaces.iter().map(|(stamp, dot)| version(*stamp, *dot)).collect::<Vec<_>>().join(" "),
+        expirytime: sibling.expires_ms.map(time::rfc3339),
+        ..Event::default()
+    };
+    if let Some((content_type, body)) = sibling.live(0) {
+        event.r#type = "ringfort.put";
+        event.set_value(content_type, sibling.coding(), &body.0);
+    }
+    serde_json::value::to_raw_value(&event).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Event;
+
+    #[test]
+    fn a_value_is_json_text_or_bytes_and_stays_on_one_line() {
+        let form = "application/x-www-form-urlencoded";
+        for (content_type, coding, body, field, expected, said) in [
+            (form, "", &b"{\n\"a\": 1}\n"[..], "data", json!({ "a": 1 }), "application/json"),
+            ("text/plain", "", b"12\n", "data", json!("12\n"), "text/plain"),
+            ("", "", b"", "data", json!(""), "text/plain"),
+            ("application/json", "", b"{", "data_base64", json!("ew=="), "application/json"),
+            ("text/plain", "gzip", b"a", "data_base64", json!("YQ=="), "text/plain"),
+            ("image/png", "", b"\0", "data_base64", json!("AA=="), "image/png"),
+        ] {
+            let mut event = Event::default();
+            event.set_value(content_type, coding, body);
+            let line = serde_json::to_string(&event).unwrap();
+            let read: serde_json::Value = serde_json::from_str(&line).unwrap();
+            assert_eq!((&read[field], &read["datacontenttype"], line.lines().count()), (&expected, &json!(said), 1));
+        }
+    }
+}

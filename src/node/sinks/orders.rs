@@ -1,0 +1,195 @@
+//! Parked entries, and what a person orders for entries. An order is written into the progress of their segments, so it
+//! survives any sender.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::balance::parse_id;
+use super::view::{Affected, ParkedView};
+use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
+use crate::access::Caller;
+use crate::cluster::view::draw;
+use crate::error::NodeError;
+use ringfort_proto::control::Command;
+use ringfort_proto::log::change::Change;
+use ringfort_proto::log::entry::{EntryId, Segment};
+use ringfort_proto::log::progress::{Outcome, Progress};
+use ringfort_proto::log::request::{SinkRequest, SinkResponse};
+use ringfort_proto::log::tally::Tally;
+
+const IDS_MAX: usize = 10_000;
+const PARKED_PAGE_MAX: usize = 100;
+/// The parked entries that one node names at a time.
+const PARKED_STEP: usize = 2000;
+const SHOWN_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Order {
+    /// Sends delivered events once more, with the same ids.
+    Resend,
+    /// Sends parked events once more.
+    Retry,
+    /// Gives parked events up.
+    Drop,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Selection {
+    /// Whole hours.
+    Between {
+        from_ms: u64,
+        to_ms: u64,
+    },
+    Ids(Vec<String>),
+    All,
+}
+
+impl Order {
+    fn concerns(self) -> Outcome {
+        if self == Self::Resend { Outcome::Delivered } else { Outcome::Parked }
+    }
+}
+
+fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
+    let mut all = BTreeMap::<Segment, Tally>::new();
+    ids.into_iter().for_each(|id| all.entry(id.segment).or_default().add(id.number));
+    all
+}
+
+impl SinkService {
+    pub(super) fn parked_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+        self.learn_changes();
+        let (state, book, mut all) = (self.control.state(), self.book(), Vec::new());
+        for fed in state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink)) {
+            let later = book.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
+            all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
+        }
+        all.sort();
+        all.truncate(limit);
+        SinkResponse::Parked(all)
+    }
+
+    async fn parked_ids(
+        &self,
+        name: &str,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> Result<Vec<(EntryId, String)>, NodeError> {
+        let mut all = BTreeMap::new();
+        for (node, answer) in self.ask_all(SinkRequest::Parked { sink: name.to_owned(), after, limit }).await {
+            let SinkResponse::Parked(some) = answer else { return Err(not_told(node)) };
+            all.extend(some);
+        }
+        Ok(all.into_iter().take(limit).collect())
+    }
+
+    /// A page of the parked events, the oldest hour first.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn parked(&self, name: &str, after: Option<&str>, limit: usize) -> Result<Vec<ParkedView>, NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        let after = after.map(|id| parse_id("after", id)).transpose()?;
+        if !(1..=PARKED_PAGE_MAX).contains(&limit) {
+            return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
+        }
+        let mut views = Vec::new();
+        for (id, why) in self.parked_ids(name, after, limit).await? {
+            let change = self.keys.read_place(&id.place(), None).await?.and_then(|entry| Change::of(&entry));
+            let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
+                continue;
+            };
+            let event = (change.bytes() <= SHOWN_BYTES_MAX)
+                .then(|| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
+            views.push(ParkedView {
+                id: id.to_string(),
+                bucket: fed.bucket.clone(),
+                key: event::subject(&change.key.0),
+                why,
+                event,
+            });
+        }
+        Ok(views)
+    }
+
+    /// # Errors
+    /// [`NodeError`]. A part of the order may be in force; it can be repeated.
+    pub async fn order(
+        &self,
+        caller: &Caller,
+        name: &str,
+        order: Order,
+        selection: Selection,
+    ) -> Result<Affected, NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        let chosen = self.select(name, &feeds, order, selection).await?;
+        let verb = match order {
+            Order::Resend => "resends events",
+            Order::Retry => "retries parked events",
+            Order::Drop => "drops parked events",
+        };
+        self.control.order_in_words(caller, format!("{verb} of sink `{name}`"), Command::Note).await?;
+        let (feeds, number) = (&feeds, draw());
+        let amend = |(segment, numbers): (Segment, Tally)| async move {
+            let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
+            let stored = self.keys.read_place(&segment.place(), None).await?;
+            let mut progress = Progress::of(stored.as_deref());
+            let numbers = numbers.common(&progress.with(fed.id, order.concerns()));
+            let (chosen, mut events) = (numbers.count(), numbers.count());
+            if order == Order::Drop {
+                numbers.iter().for_each(|number| progress.record(fed.id, number, Outcome::Dropped));
+            } else {
+                events = progress.ask_again(fed.id, number, numbers).count();
+            }
+            if let Some(stored) = stored.filter(|_| events > 0) {
+                self.keys.save_progress(segment, &progress, stored.context.clone()).await?;
+            }
+            Ok::<_, NodeError>(Affected { events, gone: chosen - events })
+        };
+        let add = |all: Affected, one: Affected| async move {
+            Ok(Affected { events: all.events + one.events, gone: all.gone + one.gone })
+        };
+        stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await
+    }
+
+    async fn select(
+        &self,
+        name: &str,
+        feeds: &[Fed],
+        order: Order,
+        selection: Selection,
+    ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
+        // Senders may know outcomes that they have not saved yet.
+        self.ask_all(SinkRequest::Save).await;
+        let mut chosen = BTreeMap::new();
+        match selection {
+            Selection::Ids(ids) if ids.len() > IDS_MAX => {
+                return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
+            }
+            Selection::Ids(ids) => {
+                chosen = by_segment(ids.iter().map(|id| parse_id("ids", id)).collect::<Result<Vec<_>, _>>()?)
+            }
+            Selection::Between { from_ms, to_ms } => {
+                for day in self.days(from_ms, to_ms)? {
+                    for fed in feeds {
+                        let found = self.progress_of(fed.log, &day).await?.into_iter();
+                        chosen.extend(found.map(|(segment, it)| (segment, it.with(fed.id, order.concerns()))));
+                    }
+                }
+            }
+            Selection::All if order == Order::Resend => {
+                return Err(invalid("from", "say from when to resend, or give `ids`"));
+            }
+            Selection::All => {
+                let mut after = None;
+                while let page @ [.., (last, _)] = &self.parked_ids(name, after, PARKED_STEP).await?[..] {
+                    page.iter().for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
+                    after = Some(*last);
+                }
+            }
+        }
+        chosen.retain(|_, numbers| !numbers.is_empty());
+        Ok(chosen)
+    }
+}

@@ -1,0 +1,231 @@
+//! Consumers that fetch. Any node collects a batch from the nodes that lead the partitions, and each of those holds its part
+//! back under a lease in memory. A batch's name lists these leases.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::view::{BatchView, Refusal};
+use super::{BATCH_BYTES, BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
+use crate::access::Caller;
+use crate::cluster::view::{draw, now_ms};
+use crate::error::NodeError;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::time;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::log::book::Item;
+use ringfort_proto::log::change::Change;
+use ringfort_proto::log::entry::EntryId;
+use ringfort_proto::log::progress::Outcome;
+use ringfort_proto::log::progress::Progress;
+use ringfort_proto::log::request::{SinkRequest, SinkResponse};
+use ringfort_proto::log::sink::SITE;
+
+/// How often a waiting consumer's node asks the others.
+const ASK_EVERY: Duration = Duration::from_millis(200);
+const WAIT_MAX: Duration = Duration::from_secs(300);
+const LEASE_MIN: Duration = Duration::from_secs(1);
+const LEASE_MAX: Duration = Duration::from_secs(3600);
+/// Entries of one partition that are read to find their keys.
+const WAITING_KEYS_MAX: usize = 10_000;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Pull {
+    pub limit: usize,
+    pub wait: Duration,
+    pub lease: Duration,
+}
+
+/// Leased changes, each with the name of its bucket.
+pub(crate) struct Taken {
+    pub(crate) batch: Option<String>,
+    pub(crate) changes: Vec<(EntryId, String, Change)>,
+}
+
+fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
+    let lease = |text: &str| {
+        let (node, lease) = text.split_once('-')?;
+        Some((NodeId(node.parse().ok()?), u64::from_str_radix(lease, 16).ok()?))
+    };
+    let leases = batch.split('_').map(lease).collect::<Option<Vec<_>>>().filter(|all| all.len() <= BATCH_EVENTS_MAX);
+    leases.ok_or_else(|| invalid("batch", "give the `batch` that came with the events"))
+}
+
+impl SinkService {
+    /// The next events of a pull sink; none after the wait.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn next(&self, caller: &Caller, name: &str, pull: Pull) -> Result<BatchView, NodeError> {
+        if !(1..=BATCH_EVENTS_MAX).contains(&pull.limit) {
+            return Err(invalid("limit", format!("1 to {BATCH_EVENTS_MAX}")));
+        }
+        if pull.wait > WAIT_MAX {
+            return Err(invalid("wait", "at most 5m"));
+        }
+        if !(LEASE_MIN..=LEASE_MAX).contains(&pull.lease) {
+            return Err(invalid("lease", "1s to 1h"));
+        }
+        let until = time::mono() + pull.wait;
+        loop {
+            self.control.recheck(caller)?;
+            let Taken { batch, changes } = self.take(name, pull.limit, pull.lease).await?;
+            let left = until.saturating_duration_since(time::mono());
+            if batch.is_some() || left.is_zero() || self.cluster.sends_away() {
+                let events =
+                    changes.iter().map(|(id, bucket, it)| event::render(self.cluster.who.cluster, *id, bucket, it));
+                return Ok(BatchView { batch, events: events.collect() });
+            }
+            tokio::time::sleep(left.min(ASK_EVERY)).await;
+        }
+    }
+
+    pub(crate) async fn take(&self, name: &str, limit: usize, lease: Duration) -> Result<Taken, NodeError> {
+        let (sink, feeds) = self.find(name).await?;
+        if sink.definition.url.is_some() {
+            return Err(Reason::Conflict
+                .because(format!("sink `{name}` pushes to a URL; only a `pull` sink can be fetched"))
+                .into());
+        }
+        // Another node first each time, so that no backlog starves.
+        let mut nodes = if sink.paused { Vec::new() } else { self.members_up() };
+        let first = usize::try_from(draw()).unwrap_or_default().checked_rem(nodes.len()).unwrap_or(0);
+        nodes.rotate_left(first);
+        nodes.sort_by_key(|node| self.cluster.is_silent(*node));
+        let (mut leases, mut all, mut bytes_max) = (Vec::new(), Vec::new(), BATCH_BYTES);
+        for node in nodes {
+            if all.len() >= limit || bytes_max == 0 || !all.is_empty() && self.cluster.is_silent(node) {
+                break;
+            }
+            let (sink, limit, lease_ms) = (name.to_owned(), limit - all.len(), time::millis(lease));
+            if let SinkResponse::Taken { lease, changes } =
+                self.ask(node, SinkRequest::Take { sink, limit, bytes_max, lease_ms }).await
+            {
+                leases.push(format!("{}-{lease:x}", node.0));
+                bytes_max = bytes_max.saturating_sub(changes.iter().map(|(_, change)| change.bytes()).sum());
+                all.extend(changes);
+            }
+        }
+        let named = |(id, change): (EntryId, Change)| match feeds.iter().find(|fed| fed.log == id.segment.bucket) {
+            Some(fed) => Ok((id, fed.bucket.clone(), change)),
+            // The sink has just got another bucket. The lease ends by itself.
+            None => Err(NodeError::Busy),
+        };
+        let changes = all.into_iter().map(named).collect::<Result<_, _>>()?;
+        Ok(Taken { batch: (!leases.is_empty()).then(|| leases.join("_")), changes })
+    }
+
+    /// Confirms a batch, and parks the refused events in it. Returns when that is durable.
+    ///
+    /// # Errors
+    /// [`NodeError`]: some of the events may come again.
+    pub async fn done(&self, name: &str, batch: &str, refused: Vec<Refusal>) -> Result<(), NodeError> {
+        self.find(name).await?;
+        let parsed = |Refusal { id, why }| {
+            EntryId::parse(&id).map(|id| (id, why)).ok_or_else(|| invalid("refused", "an `id` is not that of an event"))
+        };
+        let refused = refused.into_iter().map(parsed).collect::<Result<Vec<_>, _>>()?;
+        let confirm = |(node, lease)| {
+            let request = SinkRequest::Confirm { sink: name.to_owned(), lease, refused: refused.clone() };
+            async move { (node, self.ask(node, request).await) }
+        };
+        join_all(leases_of(batch)?.into_iter().map(confirm)).await.into_iter().try_for_each(|(node, answer)| {
+            if answer == SinkResponse::UnknownLease {
+                let why = "a machine has forgotten this batch, as after a restart; its events come again";
+                return Err(Reason::Conflict.because(why).into());
+            }
+            if answer == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) }
+        })
+    }
+
+    /// Lets the events of a batch come again at once.
+    #[expect(dead_code, reason = "for the second site")]
+    pub(crate) async fn release(&self, name: &str, batch: &str) -> Result<(), NodeError> {
+        let release = |(node, lease)| self.ask(node, SinkRequest::Release { sink: name.to_owned(), lease });
+        join_all(leases_of(batch)?.into_iter().map(release)).await;
+        Ok(())
+    }
+
+    /// The oldest waiting entries of the partitions that this node sends.
+    pub(super) async fn gather(&self, name: &str, limit: usize, bytes_max: usize) -> Vec<(Item, Change)> {
+        self.read_new().await;
+        let state = self.control.state();
+        let feeds: Vec<_> = state.sink(name).iter().flat_map(|sink| sink.feeds.values()).map(|feed| feed.id).collect();
+        let items = self.book().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), now_ms());
+        let (mut found, mut bytes) = (Vec::with_capacity(items.len()), 0);
+        for (feed, id) in items {
+            let Some(change) = self.entry_here(id) else {
+                // Repair brings a damaged entry again.
+                self.book().removed(id);
+                continue;
+            };
+            bytes += change.bytes();
+            found.push(((feed, id), change));
+            if bytes >= bytes_max {
+                break;
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        found
+    }
+
+    pub(super) fn entry_here(&self, id: EntryId) -> Option<Change> {
+        Change::of(&*self.store.read(&id.place()).ok()??)
+    }
+
+    pub(super) async fn lease_here(&self, name: &str, limit: usize, bytes_max: usize, lease_ms: u64) -> SinkResponse {
+        let _turn = self.leasing.lock().await;
+        let (found, lease) = (self.gather(name, limit, bytes_max).await, draw());
+        let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
+        if items.is_empty() || !self.book().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
+            return SinkResponse::NotNow;
+        }
+        SinkResponse::Taken { lease, changes: found.into_iter().map(|((_, id), change)| (id, change)).collect() }
+    }
+
+    pub(super) async fn confirm_here(&self, name: &str, lease: u64, refused: &[(EntryId, String)]) -> SinkResponse {
+        let Some(items) = self.book().end_lease(name, lease, now_ms()) else { return SinkResponse::UnknownLease };
+        self.record(
+            items.iter().map(|item| (*item, refused.iter().find(|(id, _)| *id == item.1).map(|(_, why)| why.as_str()))),
+        );
+        // A repeated confirmation has no entries left, and still waits for the save.
+        if self.save().await { SinkResponse::Done } else { SinkResponse::NotNow }
+    }
+
+    /// Records entries as delivered, or as parked where they have a reason.
+    pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
+        let (mut book, wall_ms) = (self.book(), time::wall_ms());
+        for (item, why) in answers {
+            self.delivered.fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
+            book.record(item, why.map_or(Outcome::Delivered, |_| Outcome::Parked), why.unwrap_or_default(), wall_ms);
+        }
+    }
+
+    /// The keys that have an entry on this node which the second site has not got. None if they are too many or not known
+    /// yet. Blocks.
+    #[expect(dead_code, reason = "for the second site")]
+    pub(crate) fn waiting_keys(&self, bucket: &str, partition: PartitionId) -> Option<BTreeSet<Vec<u8>>> {
+        let state = self.control.state();
+        let mut feeds = state.sink(SITE).into_iter().flat_map(|sink| feeds_of(&state, sink));
+        let Some(Fed { id: feed, log, .. }) = feeds.find(|fed| fed.bucket == bucket) else {
+            return Some(BTreeSet::new());
+        };
+        let is_copied = state.sink(SITE).ok()?.feeds.get(bucket)?.copied_to.is_none();
+        (is_copied && self.is_loaded.load(Ordering::Acquire)).then_some(())?;
+        let held: Vec<_> = self
+            .book()
+            .held(log)
+            .filter(|(it, _)| it.partition == partition)
+            .map(|(it, held)| (it, held.clone()))
+            .collect();
+        let mut ids = Vec::new();
+        for (segment, held) in held {
+            let needed = Progress::of(self.store.read(&segment.place()).ok()?.as_deref()).needed(feed, &held);
+            ids.extend(needed.iter().take(WAITING_KEYS_MAX + 1).map(|number| EntryId { segment, number }));
+            (ids.len() <= WAITING_KEYS_MAX).then_some(())?;
+        }
+        ids.into_iter().map(|id| Some(self.entry_here(id)?.key.0.to_vec())).collect()
+    }
+}

@@ -1,0 +1,99 @@
+//! Sinks as the API, the console and the commands show them.
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use ringfort_proto::log::sink::Document;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SinkView {
+    pub name: String,
+    /// Without the secret.
+    pub definition: Document,
+    pub has_secret: bool,
+    /// `paused`, `failing`, `copying`, `sending` or `idle`.
+    pub state: String,
+    pub paused: bool,
+    /// Buckets whose values are still being copied into the log.
+    pub copying: Vec<String>,
+    pub waiting: u64,
+    pub parked: u64,
+    /// When the oldest waiting change was logged.
+    pub oldest: Option<String>,
+    /// Why a machine's last request failed. It never quotes the receiver.
+    pub last_error: Option<String>,
+    /// What the logs of all sinks take on the machine that has the least room left, and its limit.
+    pub log_bytes: u64,
+    pub log_bytes_max: u64,
+    /// Until that log is full, if nothing is delivered. None while no change has waited for ten seconds.
+    pub hours_left: Option<u64>,
+    /// Machines that are up and did not answer. Their part of the backlog is missing.
+    pub silent: Vec<String>,
+}
+
+/// What `put` did.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Defined {
+    pub is_new: bool,
+    /// The signing secret, if the cluster has just made one. It is never shown again.
+    pub secret: Option<String>,
+}
+
+/// Events that one consumer holds until it confirms them or its lease ends.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BatchView {
+    /// None without events.
+    pub batch: Option<String>,
+    /// Each is one line of JSON.
+    pub events: Vec<Box<RawValue>>,
+}
+
+/// An event that a receiver or consumer will not take.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub id: String,
+    #[serde(default)]
+    pub why: String,
+}
+
+/// One hour of a sink's balance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HourView {
+    /// In UTC, as the ids of its events begin: `2026-12-01T14`.
+    pub hour: String,
+    pub changes: u64,
+    pub delivered: u64,
+    pub waiting: u64,
+    pub parked: u64,
+    pub dropped: u64,
+    /// Over the delivered ids: see [`ringfort_proto::log::entry::weight`]. It is text because it may exceed 2^53.
+    pub sum: String,
+}
+
+/// Delivered ids of one hour.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdsView {
+    pub ids: Vec<String>,
+    /// The `after` of the next page.
+    pub next: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ParkedView {
+    pub id: String,
+    pub bucket: String,
+    /// The event's `subject`.
+    pub key: String,
+    /// What the receiver said.
+    pub why: String,
+    /// None if the value is larger than 16 KiB.
+    pub event: Option<Box<RawValue>>,
+}
+
+/// How many events an order concerned.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Affected {
+    pub events: u64,
+    /// Of a resend: events that the log no longer keeps. Only a copy brings their values back.
+    pub gone: u64,
+}

@@ -1,0 +1,203 @@
+//! Applies the commands of sinks. A bucket has a log exactly while it has a sink.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::rejection::Reason;
+use super::secret::Secret;
+use super::{Applied, Bucket, Refused, State};
+use crate::kv::bucket::{self, Kind};
+use crate::kv::key;
+use crate::log::book::Log;
+use crate::log::entry::{LOG_BIT, SinkId, Sinks};
+use crate::log::sink::{BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+
+impl State {
+    /// # Errors
+    /// There is none of this name.
+    pub fn sink(&self, name: &str) -> Result<&Sink, Refused> {
+        self.sections
+            .sinks
+            .by_name
+            .get(name)
+            .ok_or_else(|| Reason::NotFound.because(format!("there is no sink `{name}`")))
+    }
+
+    /// The bucket that holds this bucket's log.
+    #[must_use]
+    pub fn log_id(&self, bucket: &str) -> Option<BucketId> {
+        Some(self.buckets.get(&log_bucket(self.buckets.get(bucket)?.id))?.id)
+    }
+
+    /// All logs, by the id of the bucket whose changes they hold.
+    #[must_use]
+    pub fn logs(&self) -> BTreeMap<BucketId, Log> {
+        let mut of_buckets: BTreeMap<&String, (BTreeSet<SinkId>, u64)> = BTreeMap::new();
+        for sink in self.sections.sinks.by_name.values() {
+            for (bucket, feed) in &sink.feeds {
+                let (feeds, keep_ms) = of_buckets.entry(bucket).or_default();
+                feeds.insert(feed.id);
+                *keep_ms = sink.definition.keep_ms.max(*keep_ms);
+            }
+        }
+        let log = |(bucket, (feeds, keep_ms)): (&String, _)| {
+            let sinks = Sinks::new(SinkId(self.sections.sinks.last_id), feeds);
+            Some((self.buckets.get(bucket)?.id, Log { of: bucket.clone(), id: self.log_id(bucket)?, sinks, keep_ms }))
+        };
+        of_buckets.into_iter().filter_map(log).collect()
+    }
+
+    pub(super) fn apply_to_sinks(&mut self, command: SinkCommand) -> Result<Applied, Refused> {
+        match command {
+            SinkCommand::Put { name, buckets, definition, secret, paused } => {
+                if key::check_bucket_name(&name).is_err() {
+                    let rule = "a sink's name has 1 to 63 characters a-z 0-9 . _ - and begins with a letter or digit";
+                    return Err(Reason::Invalid.because(rule));
+                }
+                self.put_sink(name, &buckets, definition, secret, paused)
+            }
+            SinkCommand::Remove { name } => self.remove_sink(&name),
+            SinkCommand::Pause { name, paused } => {
+                let sink = self.sink(&name)?.clone();
+                if !paused && sink.definition.url.is_some() && sink.secret.is_none() {
+                    let why =
+                        format!("sink `{name}` has no secret, as after a restore; define it again with its secret");
+                    return Err(Reason::Conflict.because(why));
+                }
+                Ok(self.store_sink(name, Sink { paused, ..sink }))
+            }
+            SinkCommand::Copy { name } => {
+                let mut sink = self.sink(&name)?.clone();
+                for feed in sink.feeds.values_mut() {
+                    (feed.copies, feed.copied_to) = (feed.copies.wrapping_add(1), Some(Blob::default()));
+                }
+                Ok(self.store_sink(name, sink))
+            }
+            SinkCommand::Copied { feed, copies, to } => {
+                let mut feeds = self.sections.sinks.by_name.values_mut().flat_map(|sink| sink.feeds.values_mut());
+                let running = feeds.find(|it| (it.id, it.copies) == (feed, copies) && it.copied_to.is_some());
+                let Some(running) = running else { return Ok(Applied::Unchanged) };
+                running.copied_to = to;
+                Ok(Applied::Changed)
+            }
+        }
+    }
+
+    /// Creates or changes a sink, also [`SITE`].
+    pub(super) fn put_sink(
+        &mut self,
+        name: String,
+        buckets: &[String],
+        definition: Definition,
+        secret: Option<Secret>,
+        paused: bool,
+    ) -> Result<Applied, Refused> {
+        let known = self.sections.sinks.by_name.get(&name).cloned();
+        let others = self.sections.sinks.by_name.keys().filter(|other| *other != SITE).count();
+        if known.is_none() && name != SITE && others >= SINKS_MAX {
+            return Err(Reason::Full.because(format!("there are {SINKS_MAX} sinks already; remove one first")));
+        }
+        if !(1..=BUCKETS_MAX).contains(&buckets.len()) {
+            return Err(Reason::Invalid.because(format!("buckets: name 1 to {BUCKETS_MAX}")));
+        }
+        if let Some(missing) = buckets.iter().find(|it| !self.visible_buckets().any(|(name, _)| name == *it)) {
+            return Err(Refused::NotFound { what: "bucket", name: missing.clone() });
+        }
+        let (mut feeds, paused, old_secret) =
+            known.map_or((BTreeMap::new(), paused, None), |it| (it.feeds, it.paused, it.secret));
+        feeds.retain(|bucket, _| buckets.contains(bucket));
+        for bucket in buckets {
+            feeds.entry(bucket.clone()).or_insert_with(|| {
+                self.sections.sinks.last_id += 1;
+                Feed { id: SinkId(self.sections.sinks.last_id), copies: 0, copied_to: Some(Blob::default()) }
+            });
+        }
+        let secret = secret.or(old_secret).filter(|_| definition.url.is_some());
+        Ok(self.store_sink(name, Sink { definition, feeds, secret, paused }))
+    }
+
+    fn store_sink(&mut self, name: String, sink: Sink) -> Applied {
+        let ids = |sink: &Sink| sink.feeds.values().map(|feed| feed.id).collect::<Vec<_>>();
+        let old = self.sections.sinks.by_name.insert(name, sink.clone());
+        if old.as_ref().map(ids) != Some(ids(&sink)) {
+            self.fit_logs();
+        }
+        old.map_or(Applied::Made, |old| if old == sink { Applied::Unchanged } else { Applied::Changed })
+    }
+
+    pub(super) fn remove_sink(&mut self, name: &str) -> Result<Applied, Refused> {
+        self.sink(name)?;
+        self.sections.sinks.by_name.remove(name);
+        self.fit_logs();
+        Ok(Applied::Removed)
+    }
+
+    /// Adds and removes logs, and makes every write under way begin again with the present sinks.
+    fn fit_logs(&mut self) {
+        for (name, bucket) in self.user_buckets().map(|(name, it)| (name.clone(), it.clone())).collect::<Vec<_>>() {
+            let log = log_bucket(bucket.id);
+            if self.sinks_of(&name).next().is_none() {
+                self.buckets.remove(&log);
+            } else if !self.buckets.contains_key(&log) {
+                // A new id, because the space of an earlier log may still be being freed.
+                let id = BucketId(self.next_bucket | LOG_BIT);
+                self.next_bucket = self.next_bucket.saturating_add(1);
+                self.buckets.insert(log, log_like(id, &bucket));
+            }
+        }
+        self.layout.raise_epochs();
+    }
+
+    /// A log has the owners and quorums of its bucket.
+    pub(super) fn let_log_follow(&mut self, name: &str) {
+        if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
+            self.buckets.insert(log_bucket(bucket.id), log_like(id, &bucket));
+        }
+    }
+
+    fn sinks_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = &'s String> {
+        self.sections
+            .sinks
+            .by_name
+            .iter()
+            .filter(move |(_, sink)| sink.feeds.contains_key(bucket))
+            .map(|(name, _)| name)
+    }
+
+    /// Refuses to remove a bucket with a sink, because its undelivered changes would go with it.
+    pub(super) fn release_from_sinks(&mut self, bucket: &str) -> Result<(), Refused> {
+        let sinks: Vec<String> = self.sinks_of(bucket).cloned().collect();
+        // The next attempt of an interrupted restore removes its buckets, and restores their sinks again.
+        if self.unfinished_restores().any(|restore| restore.closed.contains(bucket)) {
+            return sinks.iter().try_for_each(|sink| self.remove_sink(sink).map(drop));
+        }
+        match sinks.first().map(String::as_str) {
+            None => Ok(()),
+            Some(SITE) => Err(format!("bucket `{bucket}` is linked to the second site; run `ringfort site rm` first")),
+            Some(sink) => Err(format!("sink `{sink}` sends bucket `{bucket}`; change or remove the sink first")),
+        }
+        .map_err(|why| Reason::Conflict.because(why))
+    }
+}
+
+fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {
+    let definition = bucket::Definition { kind: Kind::Siblings, ttl_ms: None, ..bucket.definition.clone() };
+    Bucket { id, definition, numbers: bucket.numbers, columns: Vec::new() }
+}
+
+impl SinkCommand {
+    /// For the audit. Of a URL it names only the server: the rest may hold a secret.
+    pub(super) fn in_words(&self) -> String {
+        match self {
+            Self::Put { name, buckets, definition, .. } => {
+                let buckets: Vec<_> = buckets.iter().map(|bucket| format!("bucket `{bucket}`")).collect();
+                format!("defines sink `{name}` for {}, to {}", buckets.join(", "), definition.public_to())
+            }
+            Self::Remove { name } => format!("removes sink `{name}`"),
+            Self::Pause { name, paused } => format!("{} sink `{name}`", if *paused { "pauses" } else { "resumes" }),
+            Self::Copy { name } => format!("starts a copy for sink `{name}`"),
+            Self::Copied { .. } => "notes the progress of a sink's copy".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! One node's account of its logs: which entries it holds, which partitions it sends, and what goes out next. It keeps ranges
+//! of numbers and no entries, so its size follows the hours of a backlog and not its changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::entry::{EntryId, Segment, SinkId, Sinks, Slot};
+use super::progress::{Ledger, Outcome, Progress};
+use super::tally::Tally;
+use ringfort_base::id::{BucketId, PartitionId};
+
+/// How long a node waits before it sends a partition that it has taken over. Meanwhile the former sender stops and saves.
+pub const TAKEOVER_MS: u64 = 2000;
+/// Open and confirmed ones, for one sink on one node.
+const LEASES_MAX: usize = 256;
+
+/// A log, as the control state describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Log {
+    /// The name of the bucket whose changes it holds.
+    pub of: String,
+    pub id: BucketId,
+    pub sinks: Sinks,
+    /// The longest `keep` of its sinks.
+    pub keep_ms: u64,
+}
+
+/// An entry on its way to a sink.
+pub type Item = (SinkId, EntryId);
+
+#[derive(Debug, Default)]
+struct Shelf {
+    held: Tally,
+    bytes: u64,
+    /// Its progress was read by quorum since this node began to send it.
+    is_read: bool,
+    /// When an entry last got an outcome, by the wall clock.
+    active_ms: u64,
+}
+
+#[derive(Debug)]
+struct Lease {
+    items: Vec<Item>,
+    until_ms: u64,
+}
+
+/// What waits for one sink in the partitions that this node leads.
+#[derive(Debug, Default)]
+pub struct Count {
+    pub waiting: u64,
+    pub parked: u64,
+    /// The oldest waiting entry is one of these.
+    pub oldest: Vec<EntryId>,
+}
+
+#[derive(Debug, Default)]
+pub struct Book {
+    logs: BTreeMap<BucketId, Log>,
+    /// An entry may come before the news of its log. Only an unknown log below this id is a removed one.
+    next_log: Option<BucketId>,
+    shelves: BTreeMap<Segment, Shelf>,
+    bytes: BTreeMap<BucketId, u64>,
+    /// The partitions of which this node is the first live owner, and from when it may send them, by the steady clock.
+    leads: BTreeMap<(BucketId, PartitionId), u64>,
+    ledger: Ledger,
+    /// Segments whose objects changed on this node's disk.
+    changed: BTreeSet<Segment>,
+    /// Segments that hold entries which are done.
+    sweeps: BTreeMap<Segment, Tally>,
+    /// Led segments that wait for a quorum read.
+    unread: BTreeSet<Segment>,
+    /// For each sink, the led segments in which something may wait.
+    open: BTreeMap<SinkId, BTreeSet<Segment>>,
+    leases: BTreeMap<String, BTreeMap<u64, Lease>>,
+}
+
+impl Book {
+    /// Follows the control state and the members. `leads` has the time from which a newly led partition may be sent.
+    pub fn arrange(
+        &mut self,
+        logs: BTreeMap<BucketId, Log>,
+        next_log: BucketId,
+        mut leads: BTreeMap<(BucketId, PartitionId), u64>,
+    ) {
+        leads.iter_mut().for_each(|(part, from_ms)| *from_ms = self.leads.get(part).copied().unwrap_or(*from_ms));
+        if (&logs, &leads) == (&self.logs, &self.leads) {
+            return;
+        }
+        self.next_log = Some(next_log);
+        let exists = |log: &BucketId| logs.contains_key(log) || *log >= next_log;
+        self.shelves.retain(|segment, _| exists(&segment.bucket));
+        self.bytes.retain(|log, _| exists(log));
+        let before = std::mem::replace(&mut self.leads, leads);
+        (self.logs, self.open, self.unread) = (logs, BTreeMap::new(), BTreeSet::new());
+        for segment in self.shelves.keys().copied().collect::<Vec<_>>() {
+            if !before.contains_key(&(segment.bucket, segment.partition)) {
+                self.shelves.entry(segment).or_default().is_read = false;
+                self.changed.extend(self.leads(segment).then_some(segment));
+            }
+            self.reopen(segment);
+        }
+    }
+
+    #[must_use]
+    pub fn knows(&self, log: BucketId) -> bool {
+        self.logs.contains_key(&log)
+    }
+
+    fn leads(&self, segment: Segment) -> bool {
+        self.leads.contains_key(&(segment.bucket, segment.partition))
+    }
+
+    fn reopen(&mut self, segment: Segment) {
+        let Some(shelf) = self.shelves.get(&segment).filter(|_| self.leads(segment)) else { return };
+        if !shelf.is_read {
+            self.unread.insert(segment);
+        }
+        for sink in self.logs.get(&segment.bucket).into_iter().flat_map(|log| log.sinks.iter()) {
+            self.open.entry(sink).or_default().insert(segment);
+        }
+    }
+
+    /// This node's disk holds an object of so many bytes in this slot.
+    pub fn stored(&mut self, slot: Slot, bytes: u64) {
+        let segment = match slot {
+            Slot::Progress(segment) if self.shelves.contains_key(&segment) => segment,
+            Slot::Progress(_) => return,
+            Slot::Entry(id) if !self.knows(id.segment.bucket) && Some(id.segment.bucket) < self.next_log => return,
+            Slot::Entry(EntryId { segment, number }) => {
+                let shelf = self.shelves.entry(segment).or_default();
+                if !shelf.held.contains(number) {
+                    shelf.held.add(number);
+                    shelf.bytes += bytes;
+                    *self.bytes.entry(segment.bucket).or_default() += bytes;
+                }
+                self.reopen(segment);
+                segment
+            }
+        };
+        self.changed.insert(segment);
+    }
+
+    /// This node's disk no longer holds this entry. It counts as one of average size.
+    pub fn removed(&mut self, EntryId { segment, number }: EntryId) {
+        let Some(shelf) = self.shelves.get_mut(&segment).filter(|shelf| shelf.held.contains(number)) else { return };
+        let bytes = shelf.bytes / shelf.held.count();
+        shelf.held.remove(number);
+        shelf.bytes -= bytes;
+        self.bytes.entry(segment.bucket).and_modify(|all| *all -= bytes);
+        if shelf.held.is_empty() {
+            self.shelves.remove(&segment);
+            self.unread.remove(&segment);
+        }
+    }
+
+    /// Segments to pass to [`Self::learn`].
+    pub fn take_changed(&mut self) -> BTreeSet<Segment> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Takes the progress that this node's disk holds.
+    pub fn learn(&mut self, segment: Segment, stored: &Progress) {
+        let Some(done) = self.shelves.get(&segment).map(|shelf| shelf.held.common(stored.done())) else { return };
+        self.sweeps.extend((!done.is_empty()).then_some((segment, done)));
+        if self.leads(segment) {
+            self.ledger.learn(segment, stored);
+            self.reopen(segment);
+        }
+    }
+
+    /// Entries to remove from this node's disk. If that fails, pass their segment to [`Self::look_again`].
+    pub fn take_done(&mut self) -> Option<(Segment, Tally)> {
+        self.sweeps.pop_first()
+    }
+
+    pub fn look_again(&mut self, segment: Segment) {
+        self.changed.insert(segment);
+    }
+
+    /// Segments to pass to [`Self::read`], the oldest first.
+    pub fn unread(&self, now_ms: u64) -> impl Iterator<Item = Segment> {
+        let is_due = move |it: &Segment| self.leads.get(&(it.bucket, it.partition)).is_some_and(|from| *from <= now_ms);
+        self.unread.iter().copied().filter(is_due)
+    }
+
+    /// Takes what a quorum holds, and when that was written. A node that was away would otherwise send again what others sent.
+    pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
+        let Some(shelf) = self.shelves.get_mut(&segment).filter(|_| self.unread.remove(&segment)) else { return };
+        (shelf.is_read, shelf.active_ms) = (true, written_ms);
+        self.ledger.learn(segment, progress);
+        self.ledger.saved(segment, progress);
+    }
+
+    /// The oldest waiting entries of a sink that no consumer holds.
+    pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, now_ms: u64) -> Vec<Item> {
+        let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
+        let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
+        for (feed, id) in leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items) {
+            out.entry((*feed, id.segment)).or_default().add(id.number);
+        }
+        let mut items = Vec::new();
+        for feed in feeds {
+            let (open, mut closed, room) = (self.open.entry(*feed).or_default(), Vec::new(), items.len() + limit);
+            for segment in open.iter().copied().filter(|segment| !self.unread.contains(segment)) {
+                let held = self.shelves.get(&segment).map(|shelf| &shelf.held);
+                let waiting = held.map(|held| self.ledger.waiting(*feed, segment, held)).unwrap_or_default();
+                closed.extend(waiting.is_empty().then_some(segment));
+                let free = waiting.without(&out.remove(&(*feed, segment)).unwrap_or_default());
+                items.extend(free.iter().take(room - items.len()).map(|number| (*feed, EntryId { segment, number })));
+                if items.len() == room {
+                    break;
+                }
+            }
+            for segment in &closed {
+                open.remove(segment);
+            }
+        }
+        items.sort_by_key(|(_, id)| id.segment.hour);
+        items.truncate(limit);
+        items
+    }
+
+    /// Holds entries back for a consumer. False if too many leases are open.
+    pub fn lease(&mut self, sink: &str, id: u64, items: Vec<Item>, now_ms: u64, until_ms: u64) -> bool {
+        let leases = self.leases.entry(sink.to_owned()).or_default();
+        // Ended leases stay as long as there is room, so that a late or repeated confirmation counts.
+        if leases.len() >= LEASES_MAX {
+            let ended = leases.iter().filter(|(_, lease)| lease.until_ms <= now_ms).min_by_key(|(_, it)| it.until_ms);
+            let Some(ended) = ended.map(|(id, _)| *id) else { return false };
+            leases.remove(&ended);
+        }
+        leases.insert(id, Lease { items, until_ms });
+        true
+    }
+
+    /// Ends a lease, and returns the entries that it still has. None if it is not known.
+    pub fn end_lease(&mut self, sink: &str, id: u64, now_ms: u64) -> Option<Vec<Item>> {
+        let lease = self.leases.get_mut(sink)?.get_mut(&id)?;
+        lease.until_ms = now_ms;
+        Some(std::mem::take(&mut lease.items))
+    }
+
+    pub fn keep_leases_of(&mut self, exists: impl Fn(&str) -> bool) {
+        self.leases.retain(|sink, _| exists(sink));
+    }
+
+    pub fn record(&mut self, (sink, id): Item, outcome: Outcome, why: &str, wall_ms: u64) {
+        self.ledger.record(sink, id, outcome, why);
+        self.shelves.entry(id.segment).and_modify(|shelf| shelf.active_ms = wall_ms);
+    }
+
+    /// Marks as done what no sink needs and `keep` no longer protects. A log that is short of space keeps nothing.
+    pub fn retire(&mut self, wall_ms: u64, is_short: bool) {
+        for (segment, shelf) in self.shelves.iter().filter(|(_, shelf)| shelf.is_read) {
+            if let Some(log) = self.logs.get(&segment.bucket)
+                && self.leads.contains_key(&(segment.bucket, segment.partition))
+                && (is_short || wall_ms.abs_diff(shelf.active_ms) >= log.keep_ms)
+            {
+                self.ledger.retire(*segment, &shelf.held, &log.sinks);
+            }
+        }
+        let Self { ledger, logs, shelves, leads, .. } = self;
+        ledger.retain(|it, is_unsaved| {
+            let is_led = leads.contains_key(&(it.bucket, it.partition)) && shelves.contains_key(&it);
+            is_led || is_unsaved && logs.contains_key(&it.bucket)
+        });
+    }
+
+    /// What waits for a quorum read is left out: that read usually shows it as saved.
+    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
+        self.ledger.unsaved().filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
+    }
+
+    pub fn saved(&mut self, segment: Segment, progress: &Progress) {
+        self.ledger.saved(segment, progress);
+    }
+
+    /// Bytes of each log.
+    #[must_use]
+    pub fn bytes(&self) -> &BTreeMap<BucketId, u64> {
+        &self.bytes
+    }
+
+    /// Bytes of the entries that were logged from this hour on.
+    #[must_use]
+    pub fn bytes_since(&self, hour: u64) -> u64 {
+        self.shelves.iter().rev().take_while(|(it, _)| it.hour >= hour).map(|(_, shelf)| shelf.bytes).sum()
+    }
+
+    /// What this node holds of a log, the oldest first.
+    pub fn held(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
+        self.shelves.iter().filter(move |(it, _)| it.bucket == log).map(|(segment, shelf)| (*segment, &shelf.held))
+    }
+
+    fn led(&self, log: BucketId) -> impl Iterator<Item = (Segment, &Tally)> {
+        self.held(log).filter(|(segment, _)| self.leads(*segment))
+    }
+
+    /// The parked entries of the partitions that this node leads, with their reasons.
+    pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
+        let known = self.led(log).filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
+        known.flat_map(move |(segment, held, progress)| {
+            let parked = progress.with(feed, Outcome::Parked).without(&progress.waiting(feed, held));
+            let with_reason =
+                move |number| (EntryId { segment, number }, progress.reason(feed, number).unwrap_or_default());
+            parked.iter().collect::<Vec<_>>().into_iter().map(with_reason)
+        })
+    }
+
+    #[must_use]
+    pub fn count(&self, feed: SinkId, log: BucketId) -> Count {
+        let (mut count, nothing) = (Count::default(), Progress::default());
+        for (segment, held) in self.led(log) {
+            let progress = self.ledger.known(segment).unwrap_or(&nothing);
+            let waiting = progress.waiting(feed, held);
+            count.waiting += waiting.count();
+            count.parked += progress.with(feed, Outcome::Parked).without(&waiting).count();
+            if count.oldest.first().is_none_or(|first| first.segment.hour == segment.hour) {
+                count.oldest.extend(waiting.firsts().map(|number| EntryId { segment, number }));
+            }
+        }
+        count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::causal::Actor;
+    use crate::log::entry::{Addressees, HOUR_MS};
+    use ringfort_base::id::{Incarnation, NodeId};
+
+    const LOG: BucketId = BucketId(9);
+    const SINK: SinkId = SinkId(1);
+    const KEEP_MS: u64 = 1000;
+
+    fn arrange(book: &mut Book, from_ms: Option<u64>) {
+        let log = Log { of: "b".to_owned(), id: LOG, sinks: Sinks::new(SINK, [SINK].into()), keep_ms: KEEP_MS };
+        book.arrange(
+            [(LOG, log)].into(),
+            BucketId(LOG.0 + 1),
+            from_ms.map(|from| ((LOG, PartitionId(0)), from)).into_iter().collect(),
+        );
+    }
+
+    /// One entry in each of these hours.
+    fn book_with<const N: usize>(hours: [u64; N]) -> (Book, [Item; N]) {
+        let (mut book, actor) = (Book::default(), Actor { node: NodeId(1), incarnation: Incarnation(1) });
+        arrange(&mut book, Some(0));
+        let items = hours.map(|hour| {
+            let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
+            let id = EntryId { segment, number: Addressees::UpTo(SINK).number(actor, hour + 1) };
+            book.stored(Slot::Entry(id), 100);
+            book.read(segment, &Progress::default(), 0);
+            (SINK, id)
+        });
+        (book, items)
+    }
+
+    #[test]
+    fn entries_of_a_log_that_is_not_known_yet_are_kept_and_those_of_a_removed_one_are_not() {
+        let (mut book, [(_, id)]) = book_with([1]);
+        let (removed, new) = (BucketId(LOG.0 - 1), BucketId(LOG.0 + 1));
+        for bucket in [removed, new] {
+            book.stored(Slot::Entry(EntryId { segment: Segment { bucket, ..id.segment }, ..id }), 1);
+        }
+        arrange(&mut book, None);
+        assert_eq!([removed, new].map(|log| book.held(log).count()), [0, 1]);
+    }
+
+    #[test]
+    fn a_lease_holds_entries_back_until_it_ends() {
+        let (mut book, [new, old]) = book_with([2, 1]);
+        assert_eq!(book.next("s", &[SINK], 1, 0), [old]);
+        assert!(book.lease("s", 7, vec![old], 0, 50));
+        assert_eq!((book.next("s", &[SINK], 9, 49), book.next("s", &[SINK], 9, 50)), (vec![new], vec![old, new]));
+        assert_eq!([7, 7, 8].map(|lease| book.end_lease("s", lease, 60)), [Some(vec![old]), Some(Vec::new()), None]);
+    }
+
+    #[test]
+    fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
+        let (mut book, [sent, left]) = book_with([1, 2]);
+        arrange(&mut book, None);
+        assert_eq!(book.next("s", &[SINK], 9, 0), []);
+        arrange(&mut book, Some(500));
+        assert_eq!(
+            (book.unread(499).count(), book.unread(500).count(), book.next("s", &[SINK], 9, 500).len()),
+            (0, 2, 0)
+        );
+        let mut theirs = Progress::default();
+        theirs.record(SINK, sent.1.number, Outcome::Delivered);
+        book.read(sent.1.segment, &theirs, 0);
+        book.read(left.1.segment, &Progress::default(), 0);
+        assert_eq!((book.next("s", &[SINK], 9, 500), book.unsaved().count()), (vec![left], 0));
+    }
+
+    #[test]
+    fn a_delivered_entry_stays_for_keep_unless_space_is_short() {
+        for (wall_ms, is_short, goes) in [(KEEP_MS, false, false), (KEEP_MS + 5, false, true), (5, true, true)] {
+            let (mut book, [item]) = book_with([1]);
+            let save = |book: &mut Book| {
+                let progress = book.ledger.known(item.1.segment).unwrap().clone();
+                book.saved(item.1.segment, &progress);
+                book.learn(item.1.segment, &progress);
+                book.take_done().map(|(_, done)| done).unwrap_or_default()
+            };
+            book.record(item, Outcome::Delivered, "", 5);
+            assert!(save(&mut book).is_empty());
+            book.retire(wall_ms, is_short);
+            assert_eq!(save(&mut book).contains(item.1.number), goes);
+            book.removed(item.1);
+            assert_eq!((book.bytes()[&LOG], book.held(LOG).count()), (0, 0));
+        }
+    }
+}

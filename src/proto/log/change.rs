@@ -1,0 +1,58 @@
+//! The body of a log entry: one version of one key. It is stored, so a new field needs a new `VERSION`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::causal::Dot;
+use crate::kv::object::{Content, Object, Sibling, Stamp};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::OpId;
+
+const VERSION: u8 = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// A retry of the same request has the same operation id.
+    Write(OpId),
+    Copy,
+    /// It came from the second site, and is not sent back.
+    Site,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Change {
+    pub key: Blob,
+    pub version: Sibling,
+    /// The versions that it replaced, in a bucket of siblings.
+    pub replaces: Vec<(Stamp, Dot)>,
+    pub cause: Cause,
+    /// When it entered the log, by the wall clock.
+    pub logged_ms: u64,
+}
+
+impl Change {
+    /// Of its key and value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.key.0.len() + if let Content::Value { body, .. } = &self.version.content { body.0.len() } else { 0 }
+    }
+
+    /// Without a checksum: the object around it has one.
+    #[must_use]
+    pub fn encode(&self) -> Blob {
+        let bytes = Vec::with_capacity(160 + self.bytes());
+        Blob(postcard::to_extend(&(VERSION, self), bytes).unwrap_or_default().into())
+    }
+
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes)
+            .ok()
+            .and_then(|(version, change): (u8, Self)| (version == VERSION).then_some(change))
+    }
+
+    /// The change that an entry holds.
+    #[must_use]
+    pub fn of(entry: &Object) -> Option<Self> {
+        Self::decode(&entry.siblings.first()?.live(0)?.1.0)
+    }
+}

@@ -1,0 +1,84 @@
+//! What nodes ask each other about sinks. Variants are appended, never reordered.
+
+use serde::{Deserialize, Serialize};
+
+use super::change::Change;
+use super::entry::{EntryId, Segment, SinkId};
+use super::tally::Tally;
+use ringfort_base::id::BucketId;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SinkRequest {
+    Status,
+    /// Saves the progress that the node knows.
+    Save,
+    /// How many entries wait or are parked in the partitions that the node leads.
+    Open {
+        feed: SinkId,
+        log: BucketId,
+    },
+    /// Which entries of these hours the node holds.
+    Held {
+        log: BucketId,
+        first_hour: u64,
+        last_hour: u64,
+    },
+    Parked {
+        sink: String,
+        after: Option<EntryId>,
+        limit: usize,
+    },
+    /// Leases waiting entries to a consumer.
+    Take {
+        sink: String,
+        limit: usize,
+        bytes_max: usize,
+        lease_ms: u64,
+    },
+    /// Records the entries of a lease as delivered, except the refused ones.
+    Confirm {
+        sink: String,
+        lease: u64,
+        refused: Vec<(EntryId, String)>,
+    },
+    Release {
+        sink: String,
+        lease: u64,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SinkResponse {
+    /// The node cannot tell, or could not save.
+    NotNow,
+    Status(Status),
+    Open(u64),
+    Held(Vec<(Segment, Tally)>),
+    /// With the reasons.
+    Parked(Vec<(EntryId, String)>),
+    Taken {
+        lease: u64,
+        changes: Vec<(EntryId, Change)>,
+    },
+    Done,
+    UnknownLease,
+}
+
+/// The logs on one node, and the backlog of the partitions that it sends.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    pub bytes: u64,
+    pub bytes_max: u64,
+    pub sinks: Vec<Backlog>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backlog {
+    pub sink: String,
+    pub waiting: u64,
+    pub parked: u64,
+    /// When the oldest waiting entry was logged, by the wall clock.
+    pub oldest_ms: Option<u64>,
+    pub hours_left: Option<u64>,
+    pub last_error: Option<String>,
+}

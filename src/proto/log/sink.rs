@@ -1,0 +1,203 @@
+//! Sinks in the control state, and their definition as users write it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::entry::SinkId;
+use crate::control::Refused;
+use crate::control::rejection::Reason;
+use crate::control::secret::Secret;
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::BucketId;
+use ringfort_base::time;
+
+/// The `to` of a sink whose consumers fetch.
+pub const PULL: &str = "pull";
+/// The sink that feeds the second site. No request can name it.
+pub const SITE: &str = "~site";
+pub const SINKS_MAX: usize = 16;
+/// In one sink.
+pub const BUCKETS_MAX: usize = 64;
+const URL_BYTES_MAX: usize = 2048;
+const DAY_MS: u64 = 86_400_000;
+const KEEP_MS_MAX: u64 = 30 * DAY_MS;
+const BEHIND_MS: u64 = 5 * 60_000;
+const SECRET_PREFIX: &str = "whsec_";
+
+/// The internal bucket that holds a bucket's log.
+#[must_use]
+pub fn log_bucket(bucket: BucketId) -> String {
+    format!("~log.{}", bucket.0)
+}
+
+/// A sink as users write it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Document {
+    pub buckets: Vec<String>,
+    /// A URL, or `pull`.
+    pub to: String,
+    /// One event in each request, not a batch.
+    #[serde(default)]
+    pub single: bool,
+    /// How long delivered events can be sent again.
+    #[serde(default)]
+    pub keep: Option<String>,
+    /// How long a change may wait before the alarm.
+    #[serde(default)]
+    pub behind: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// None: consumers pull.
+    pub url: Option<String>,
+    pub single: bool,
+    pub keep_ms: u64,
+    pub behind_ms: u64,
+}
+
+impl Default for Definition {
+    fn default() -> Self {
+        Self { url: None, single: false, keep_ms: DAY_MS, behind_ms: BEHIND_MS }
+    }
+}
+
+impl Definition {
+    /// Its target without path and query.
+    #[must_use]
+    pub fn public_to(&self) -> String {
+        let Some((scheme, rest)) = self.url.as_ref().and_then(|url| url.split_once("://")) else {
+            return PULL.to_owned();
+        };
+        format!("{scheme}://{}", rest.split(['/', '?', '#']).next().unwrap_or_default())
+    }
+}
+
+/// One bucket of a sink.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feed {
+    pub id: SinkId,
+    /// Counts the copies, so that a report of an earlier one is ignored.
+    pub copies: u32,
+    /// While a copy runs: the last key that is in the log.
+    pub copied_to: Option<Blob>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sink {
+    pub definition: Definition,
+    /// By the name of the bucket.
+    pub feeds: BTreeMap<String, Feed>,
+    pub secret: Option<Secret>,
+    pub paused: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllSinks {
+    pub by_name: BTreeMap<String, Sink>,
+    /// The id that the newest feed got.
+    pub last_id: u32,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SinkCommand {
+    /// Without a secret the sink keeps the one it has. `paused` counts for a new sink only.
+    Put {
+        name: String,
+        buckets: Vec<String>,
+        definition: Definition,
+        secret: Option<Secret>,
+        paused: bool,
+    },
+    Remove {
+        name: String,
+    },
+    Pause {
+        name: String,
+        paused: bool,
+    },
+    /// Sends all values of its buckets again.
+    Copy {
+        name: String,
+    },
+    /// A copy has come as far as this key; none: it has ended.
+    Copied {
+        feed: SinkId,
+        copies: u32,
+        to: Option<Blob>,
+    },
+}
+
+fn invalid(field: &str, why: impl std::fmt::Display) -> Refused {
+    Reason::Invalid.because(format!("{field}: {why}"))
+}
+
+fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Refused> {
+    match text.map(str::trim) {
+        None | Some("") => Ok(default_ms),
+        Some("0" | "0s") => Ok(0),
+        Some(text) => time::parse_duration_ms(text).map_err(|why| invalid(field, why)),
+    }
+}
+
+/// The key of a Standard Webhooks secret.
+#[must_use]
+pub fn signing_key(secret: &Secret) -> Option<Vec<u8>> {
+    let text = secret.reveal().trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text)).filter(|key| (16..=256).contains(&key.len()))
+}
+
+#[must_use]
+pub fn secret_of(key: &[u8]) -> String {
+    format!("{SECRET_PREFIX}{}", codec::base64(key))
+}
+
+impl Document {
+    /// # Errors
+    /// A field is wrong.
+    pub fn parse(&self) -> Result<Definition, Refused> {
+        let (to, default) = (self.to.trim(), Definition::default());
+        let url = (to != PULL).then(|| to.to_owned());
+        if url.is_some() && (to.len() > URL_BYTES_MAX || !["http://", "https://"].iter().any(|it| to.starts_with(it))) {
+            return Err(invalid("to", "write `pull`, or a URL such as https://erp.example/in"));
+        }
+        if url.is_none() && (self.single || self.secret.is_some()) {
+            return Err(invalid("to", "`single` and `secret` are for a sink with a URL"));
+        }
+        if self.secret.as_ref().is_some_and(|secret| signing_key(secret).is_none()) {
+            let why = "write `whsec_` and at least 16 bytes in base64, or leave it out to get a new one";
+            return Err(invalid("secret", why));
+        }
+        let keep_ms = duration("keep", self.keep.as_deref(), default.keep_ms)?;
+        if keep_ms > KEEP_MS_MAX {
+            return Err(invalid("keep", "at most 30d"));
+        }
+        let behind_ms = duration("behind", self.behind.as_deref(), default.behind_ms)?;
+        if behind_ms < 1000 {
+            return Err(invalid("behind", "at least 1s"));
+        }
+        Ok(Definition { url, single: self.single, keep_ms, behind_ms })
+    }
+}
+
+impl Sink {
+    /// Without the secret.
+    #[must_use]
+    pub fn document(&self) -> Document {
+        let Definition { url, single, keep_ms, behind_ms } = &self.definition;
+        let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { time::short_duration(ms) });
+        Document {
+            buckets: self.feeds.keys().cloned().collect(),
+            to: url.clone().unwrap_or_else(|| PULL.to_owned()),
+            single: *single,
+            keep: text(*keep_ms),
+            behind: text(*behind_ms),
+            secret: None,
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Tells the sinks which objects of change logs become durable or go. Without a sink a commit pays one load of a flag.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::partition::record::{self, Record};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::log::entry::{self, Slot};
+
+/// A slot with the bytes of its record; none if its object was removed.
+pub type LogEvent = (Slot, Option<u64>);
+
+#[derive(Default)]
+pub struct LogEvents {
+    is_used: AtomicBool,
+    events: Mutex<Vec<LogEvent>>,
+    more: watch::Sender<()>,
+}
+
+impl LogEvents {
+    /// Runs on the journal's thread, after the records can be read and before they are acknowledged.
+    pub(super) fn committed(&self, records: &[Vec<u8>]) {
+        if !self.is_used.load(Ordering::SeqCst) {
+            return;
+        }
+        let event = |bytes: &Vec<u8>| {
+            let record = record::decode(bytes);
+            let (place, object) = record.as_ref().and_then(Record::change)?;
+            let place = Some(IndexKey::of_record(place)).filter(|place| entry::is_log(place.bucket()))?;
+            Some((Slot::of(place.bucket(), place.user_key())?, object.map(|_| bytes.len() as u64)))
+        };
+        let mut events = self.events.lock();
+        let before = events.len();
+        events.extend(records.iter().filter_map(event));
+        if events.len() > before {
+            self.more.send_replace(());
+        }
+    }
+
+    /// Whoever switches it on must call [`Self::take`] often.
+    pub fn switch(&self, on: bool) {
+        self.is_used.store(on, Ordering::SeqCst);
+    }
+
+    /// The events since the last call, in the journal's order.
+    pub fn take(&self) -> Vec<LogEvent> {
+        std::mem::take(&mut self.events.lock())
+    }
+
+    /// Changes when events come.
+    pub fn more(&self) -> watch::Receiver<()> {
+        self.more.subscribe()
+    }
+}
