@@ -28,6 +28,7 @@ pub mod routes;
 pub mod routing;
 mod schema;
 pub mod shared;
+pub mod sinks;
 pub mod sources;
 pub mod status;
 pub mod tasks;

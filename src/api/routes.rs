@@ -11,7 +11,7 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::topics;
 use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
-    rescue, ring, shared, sources, status, tasks, timeline, transfer, update,
+    rescue, ring, shared, sinks, sources, status, tasks, timeline, transfer, update,
 };
 use crate::{cache, presence};
 use crate::{documents, routing as route_table};
@@ -43,6 +43,7 @@ static FILES: &[&Routes] = &[
     &ring::ROUTES,
     &route_table::ROUTES,
     &shared::ROUTES,
+    &sinks::ROUTES,
     &sources::ROUTES,
     &status::ROUTES,
     &tasks::ROUTES,

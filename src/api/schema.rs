@@ -41,6 +41,7 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
             "EDDF",
         ),
         "name" if route.starts_with("/v1/buckets/") => (of("bucket_name"), "The bucket", "airports"),
+        "name" if route.starts_with("/v1/sinks/") => (of("bucket_name"), "The sink", "erp"),
         "name" if route.starts_with("/v1/sources/") => (of("bucket_name"), "The source", "stations"),
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),
         "name" if route.starts_with("/v1/documents/") => (of("bucket_name"), "The document", "tariff"),

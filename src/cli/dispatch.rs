@@ -2,7 +2,7 @@
 
 use crate::documents;
 use crate::watch;
-use crate::{cache, presence};
+use crate::{cache, presence, sinks};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -68,6 +68,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
         Command::Import(options) => transfer::import(&client()?, options, as_json).await,
         Command::Source(command) => sources::source(&client()?, command, as_json).await,
+        Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,
         Command::Export(options) => transfer::export(&client()?, options).await,
         Command::Backup(options) => backup::make(&client()?, options).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,

@@ -40,6 +40,7 @@ pub mod recover;
 pub mod rescue;
 pub mod secret;
 pub mod shared;
+pub mod sinks;
 pub mod sources;
 pub mod status;
 pub mod tasks;
@@ -137,7 +138,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "mail",
         ],
     ),
-    ("Data", &["bucket", "kv", "watch", "import", "source", "export", "backup", "restore", "load"]),
+    ("Data", &["bucket", "kv", "watch", "import", "source", "sink", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
     ("Presence and cache", &["presence", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
@@ -253,6 +254,9 @@ pub enum Command {
     /// Import a file or URL by a schedule
     #[command(subcommand)]
     Source(sources::SourceCommand),
+    /// Deliver every change of a bucket to another system
+    #[command(subcommand)]
+    Sink(sinks::SinkCommand),
     /// Export a bucket to a file
     Export(transfer::ExportArguments),
     /// Save everything in one file

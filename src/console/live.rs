@@ -18,8 +18,8 @@ use crate::inside::{convergence, runtime, timeline};
 use crate::members::one;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::settings::updates;
-use crate::sources;
 use crate::{activity, crashes, logs, members, overview, ring, tasks};
+use crate::{sinks, sources};
 use ringfort_base::limits::LIVE_STREAMS_MAX;
 use ringfort_base::time;
 use ringfort_http as http;
@@ -66,6 +66,8 @@ enum View {
     Tasks(Option<String>, bool),
     /// `/sources`, or one source.
     Sources(Option<String>, sources::Rights),
+    /// `/sinks`, or one sink.
+    Sinks(Option<String>, sinks::Rights),
 }
 
 impl View {
@@ -85,6 +87,9 @@ impl View {
             Some("sources") => {
                 (Self::Sources(named.text("id")?.map(str::to_owned), sources::Rights::of(visitor)), &["view", "id"])
             }
+            Some("sinks") => {
+                (Self::Sinks(named.text("id")?.map(str::to_owned), sinks::Rights::of(visitor)), &["view", "id"])
+            }
             Some("runtime") => (Self::Runtime(named.number("node")?), &["view", "node"]),
             Some("inside") => (Self::Within(named.number("node")?.unwrap_or_default()), &["view", "node"]),
             Some("logs") => return Self::of_logs(uri),
@@ -95,7 +100,7 @@ impl View {
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {
                 let detail = "`view` is not one of: overview, members, member, ring, convergence, updates, runtime, inside, \
-                     logs, timeline, crashes, activity, tasks, sources";
+                     logs, timeline, crashes, activity, tasks, sources, sinks";
                 return Err(Refused(Problem::bad_request("bad_parameter", detail)));
             }
         };
@@ -124,6 +129,9 @@ impl View {
         if let Self::Sources(name, rights) = self {
             return Some(("sources", Box::pin(sources::live(node, name.as_deref(), *rights)).await?.into()));
         }
+        if let Self::Sinks(name, rights) = self {
+            return Some(("sinks", Box::pin(sinks::live(node, name.as_deref(), *rights)).await?.into()));
+        }
         if let Self::Activity(search) = self {
             return Some(("activity", activity::live(node, search.clone()).await.render().ok()?.into()));
         }
@@ -151,6 +159,7 @@ impl View {
             | Self::Activity(_)
             | Self::Tasks(..)
             | Self::Sources(..)
+            | Self::Sinks(..)
             | Self::Logs(_)
             | Self::Timeline(_)
             | Self::Crashes(_) => return None,

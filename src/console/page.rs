@@ -147,12 +147,13 @@ const MENU: [Entry; 6] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 23] = [
+const TABS: [Entry; 24] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
     entry(Section::Data, "Data", "/data", Need::ReadData),
     entry(Section::Data, "Sources", "/sources", Need::Observe),
+    entry(Section::Data, "Sinks", "/sinks", Need::Observe),
     entry(Section::Data, "Presence", "/presence", Need::ReadData),
     entry(Section::Data, "Documents", "/documents", Need::ReadData),
     entry(Section::Data, "Routes", "/routes", Need::ReadData),

@@ -32,5 +32,6 @@ pub mod rescue;
 pub mod route;
 pub mod server;
 pub mod simple;
+pub mod sinks;
 pub mod sse;
 pub mod tls;

@@ -1,0 +1,341 @@
+//! `/v1/sinks`.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::describe;
+use crate::describe::Content;
+use crate::endpoint::{Endpoint, Routes};
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::route::Route;
+use ringfort_http::sinks::{check_data, span};
+use ringfort_http::{body, long_poll, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::sinks::view::{Affected, IdsView, ParkedView, Refusal, SinkView};
+use ringfort_node::sinks::{BATCH_EVENTS_MAX, Order, Pull, Selection, SinkAction, may_define};
+use ringfort_proto::access::scope::Need;
+
+mod described;
+
+const LEASE_MS: u64 = 60_000;
+const LEASE_MS_MAX: u64 = 3_600_000;
+const IDS_PAGE: usize = 10_000;
+const IDS_PAGE_MAX: usize = 100_000;
+const PARKED_PAGE_MAX: usize = 100;
+/// Room for 10,000 ids.
+const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", "/v1/sinks", Need::Observe, "All sinks, with their backlog", || routing::get(list)),
+            || describe::plain(vec![(200, "All sinks by name", Content::Json("Sinks"))]),
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/sinks/{name}", Need::Observe, "One sink", || routing::get(show)),
+            described::show,
+        ),
+        Endpoint::new(
+            Route::new("PUT", "/v1/sinks/{name}", Need::Operate, "Make or replace a sink; needs `data` too", || {
+                routing::put(define)
+            }),
+            described::define,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", "/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", || {
+                routing::delete(remove)
+            }),
+            described::remove,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/pause", Need::Operate, "Deliver nothing; changes wait", || {
+                routing::post(act)
+            }),
+            described::act,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/resume", Need::Operate, "End a pause", || routing::post(act)),
+            described::act,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/sinks/{name}/copy",
+                Need::Operate,
+                "Send all values again; needs `data` too",
+                || routing::post(act),
+            ),
+            described::act,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/next", Need::Data, "Fetch a batch of a pull sink", || {
+                routing::post(next)
+            }),
+            described::next,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/done", Need::Data, "Confirm a batch", || routing::post(done)),
+            described::done,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/sinks/{name}/balance", Need::Observe, "Counts and a sum for each hour", || {
+                routing::get(balance)
+            }),
+            described::balance,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/sinks/{name}/ids", Need::Observe, "The delivered ids of one hour", || {
+                routing::get(ids)
+            }),
+            described::ids,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/sinks/{name}/resend",
+                Need::Operate,
+                "Send delivered events again; needs `data` too",
+                || routing::post(resend),
+            ),
+            described::resend,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/sinks/{name}/parked", Need::Data, "The events that the receiver rejected", || {
+                routing::get(parked)
+            }),
+            described::parked,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/parked/retry", Need::Operate, "Send parked events again", || {
+                routing::post(settle)
+            }),
+            described::settle,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/sinks/{name}/parked/drop",
+                Need::Operate,
+                "Give up parked events; needs `data` too",
+                || routing::post(settle),
+            ),
+            described::settle,
+        ),
+    ],
+    schemas: described::SCHEMAS,
+};
+
+#[derive(Serialize)]
+struct WithSecret {
+    #[serde(flatten)]
+    sink: SinkView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Confirmation {
+    batch: String,
+    refused: Option<Vec<Refusal>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Resend {
+    from: Option<String>,
+    to: Option<String>,
+    ids: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ParkedChoice {
+    ids: Option<Vec<String>>,
+    #[serde(default)]
+    all: bool,
+}
+
+#[derive(Serialize)]
+struct ParkedPage {
+    parked: Vec<ParkedView>,
+    next: Option<String>,
+}
+
+fn name(uri: &Uri) -> Result<String, Problem> {
+    ringfort_http::sinks::name(uri, 2)
+}
+
+fn limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
+    let limit = Some(query.number("limit")?.unwrap_or(default)).filter(|limit| (1..=max).contains(limit));
+
+    limit.ok_or_else(|| Problem::unprocessable("out_of_range", format!("limit: from 1 to {max}")))
+}
+
+/// A document that may list ids, and so be larger than others.
+async fn with_ids<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
+    body::from_json(&body::whole(node, headers, body, LIST_BYTES_MAX).await?.bytes)
+}
+
+fn one_of(choices: &str) -> Problem {
+    Problem::unprocessable("bad_document", format!("give either {choices}; nothing was changed"))
+}
+
+async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
+    Json(json!({ "sinks": node.sinks().views(may_define(&caller)).await }))
+}
+
+async fn show(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<SinkView>, Problem> {
+    Ok(Json(node.sinks().view(&name(&uri)?, may_define(&caller)).await?))
+}
+
+async fn define(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<(StatusCode, Json<WithSecret>), Problem> {
+    let (name, document) = (name(&uri)?, body::document(&node, &headers, body).await?);
+    let defined = node.sinks().put(&caller, &name, document).await?;
+    let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(WithSecret { sink: node.sinks().view(&name, true).await?, secret: defined.secret })))
+}
+
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    let accept_loss = match Query::parse(&uri, &["accept_loss"])?.text("accept_loss")? {
+        None | Some("false") => false,
+        Some("true") => true,
+        Some(_) => return Err(Problem::bad_request("bad_parameter", "`accept_loss` is true or false")),
+    };
+    let name = name(&uri)?;
+    check_data(&node, &caller, &name).await?;
+    node.sinks().act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn act(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<SinkView>, Problem> {
+    let name = name(&uri)?;
+    let action = match path::segment(uri.path(), 3)?.as_str() {
+        "pause" => SinkAction::Pause,
+        "resume" => SinkAction::Resume,
+        _ => check_data(&node, &caller, &name).await.map(|()| SinkAction::Copy)?,
+    };
+    node.sinks().act(&caller, &name, action).await?;
+    Ok(Json(node.sinks().view(&name, may_define(&caller)).await?))
+}
+
+async fn next(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["wait", "limit", "lease"])?);
+    let (wait, limit) = (long_poll::wanted(&query, &headers)?, limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?);
+    let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
+    let lease =
+        Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
+    let now = node.sinks().next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
+    let wait = wait.filter(|_| now.batch.is_none());
+    let now = Json(now).into_response();
+    let Some(wait) = wait else { return Ok(now) };
+    Ok(long_poll::answer(&node.clone(), now, async move {
+        Ok(Json(node.sinks().next(&caller, &name, Pull { limit, wait, lease }).await?).into_response())
+    }))
+}
+
+async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
+    let (name, Confirmation { batch, refused }) = (name(&uri)?, with_ids(&node, &headers, body).await?);
+    node.sinks().done(&name, &batch, refused.unwrap_or_default()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "to"])?);
+    let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, time::wall_ms())?;
+    Ok(Json(json!({ "hours": node.sinks().balance(&name, from_ms, to_ms).await? })))
+}
+
+async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["hour", "after", "limit"])?);
+    let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
+    let (hour, limit) = (query.text("hour")?.ok_or_else(missing)?, limit(&query, IDS_PAGE, IDS_PAGE_MAX)?);
+    Ok(Json(node.sinks().ids(&name, hour, query.text("after")?, limit).await?))
+}
+
+async fn resend(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Affected>, Problem> {
+    let name = name(&uri)?;
+    check_data(&node, &caller, &name).await?;
+    let selection = match with_ids(&node, &headers, body).await? {
+        Resend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
+        Resend { from: Some(from), to, ids: None } => {
+            let (from_ms, to_ms) = span(Some(&from), to.as_deref(), time::wall_ms())?;
+            Selection::Between { from_ms, to_ms }
+        }
+        Resend { .. } => return Err(one_of("`ids`, or `from` and perhaps `to`")),
+    };
+    Ok(Json(node.sinks().order(&caller, &name, Order::Resend, selection).await?))
+}
+
+async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedPage>, Problem> {
+    let (name, query) = (name(&uri)?, Query::parse(&uri, &["after", "limit"])?);
+    let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
+    let parked = node.sinks().parked(&name, query.text("after")?, limit).await?;
+    let next = parked.last().filter(|_| parked.len() == limit).map(|last| last.id.clone());
+    Ok(Json(ParkedPage { parked, next }))
+}
+
+/// Retries or drops parked events.
+async fn settle(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Affected>, Problem> {
+    let name = name(&uri)?;
+    let order = match path::segment(uri.path(), 4)?.as_str() {
+        "retry" => Order::Retry,
+        _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
+    };
+    let selection = match with_ids(&node, &headers, body).await? {
+        ParkedChoice { ids: Some(ids), all: false } => Selection::Ids(ids),
+        ParkedChoice { ids: None, all: true } => Selection::All,
+        ParkedChoice { .. } => return Err(one_of("`ids` or `\"all\": true`")),
+    };
+    Ok(Json(node.sinks().order(&caller, &name, order, selection).await?))
+}

@@ -1,0 +1,277 @@
+//! `ringfort sink`.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::tasks::{cell, print_table, read, text};
+use crate::{output, secret};
+use ringfort_base::exit::Exit;
+use ringfort_node::sinks::view::{Affected, SinkView};
+
+mod balance;
+mod ids;
+mod pull;
+
+/// The most that one request may name.
+const IDS_PER_ORDER: usize = 10_000;
+
+#[derive(Subcommand, Debug)]
+pub enum SinkCommand {
+    /// List all sinks, with their backlog
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Make a sink, which first sends what its buckets hold, or replace its definition
+    Create(CreateArguments),
+    /// Show one sink
+    Show(Named),
+    /// Deliver nothing; changes wait in the log
+    Pause(Named),
+    /// End a pause
+    Resume(Named),
+    /// Send all values of its buckets again
+    Copy(Named),
+    /// Fetch the events of a pull sink into NDJSON files
+    Pull(pull::PullArguments),
+    /// Count each hour's changes, and find the ids that a receiver lacks
+    Balance(balance::BalanceArguments),
+    /// Send delivered events again
+    Resend(ResendArguments),
+    /// List the events that the receiver rejected
+    Parked(Named),
+    /// Send parked events again
+    Retry(ParkedArguments),
+    /// Give up parked events for good
+    Drop(ParkedArguments),
+    /// Remove a sink; its buckets stay
+    #[command(visible_alias = "remove")]
+    Rm {
+        #[command(flatten)]
+        sink: Named,
+        /// Also if changes wait or are parked; they are never delivered
+        #[arg(long)]
+        accept_loss: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Named {
+    /// The name of the sink
+    name: String,
+}
+
+#[derive(Args, Debug)]
+pub struct CreateArguments {
+    #[command(flatten)]
+    sink: Named,
+    /// A bucket whose changes it delivers; repeat it for each
+    #[arg(long, required = true)]
+    bucket: Vec<String>,
+    /// The receiver's URL, or `pull` if consumers fetch
+    #[arg(long, value_name = "URL|pull")]
+    to: String,
+    /// Send one event in each request, not a batch
+    #[arg(long)]
+    single: bool,
+    /// How long delivered events can be sent again, at most 30d [default: 1d]
+    #[arg(long, value_name = "DURATION")]
+    keep: Option<String>,
+    /// Raise an alarm when a change has waited so long [default: 5m]
+    #[arg(long, value_name = "DURATION")]
+    behind: Option<String>,
+    /// A file with the signing secret (whsec_…) in its first line [default: keep the stored one, or make one]
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("events").required(true).args(["from", "ids"])))]
+pub struct ResendArguments {
+    #[command(flatten)]
+    sink: Named,
+    /// All events from this hour on, such as 2026-12-01 or 2026-12-01T14 (UTC)
+    #[arg(long, value_name = "TIME")]
+    from: Option<String>,
+    /// Up to and including this date or hour [default: now]
+    #[arg(long, value_name = "TIME", conflicts_with = "ids")]
+    to: Option<String>,
+    /// A file with one id in each line, as `balance --have` prints them; - is standard input
+    #[arg(long, value_name = "FILE")]
+    ids: Option<PathBuf>,
+}
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("events").required(true).args(["id", "all"])))]
+#[command(override_usage = "ringfort sink retry|drop <NAME> <ID>...\n       ringfort sink retry|drop <NAME> --all")]
+pub struct ParkedArguments {
+    #[command(flatten)]
+    sink: Named,
+    /// The ids, as `sink parked` lists them
+    id: Vec<String>,
+    /// All parked events
+    #[arg(long)]
+    all: bool,
+}
+
+impl Named {
+    fn path(&self, rest: &str) -> String {
+        format!("/v1/sinks/{}{rest}", escape(self.name.as_bytes()))
+    }
+}
+
+impl CreateArguments {
+    fn document(&self) -> Result<Value, Failure> {
+        self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
+        let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
+        Ok(json!({
+            "buckets": self.bucket, "to": self.to, "single": self.single, "keep": self.keep, "behind": self.behind,
+            "secret": secret.as_ref().map(|secret| secret.reveal()),
+        }))
+    }
+}
+
+/// Runs `ringfort sink`.
+///
+/// # Errors
+/// Of the node or the way to it; a balance that does not close.
+pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
+    let answer = match command {
+        SinkCommand::Ls => client.ask(Method::GET, "/v1/sinks").await?,
+        SinkCommand::Create(create) => client.tell(Method::PUT, &create.sink.path(""), &create.document()?).await?,
+        SinkCommand::Show(sink) => client.ask(Method::GET, &sink.path("")).await?,
+        SinkCommand::Pause(sink) => client.ask(Method::POST, &sink.path("/pause")).await?,
+        SinkCommand::Resume(sink) => client.ask(Method::POST, &sink.path("/resume")).await?,
+        SinkCommand::Copy(sink) => client.ask(Method::POST, &sink.path("/copy")).await?,
+        SinkCommand::Pull(arguments) => return pull::pull(client, arguments, as_json).await,
+        SinkCommand::Balance(arguments) => return balance::balance(client, arguments, as_json).await,
+        SinkCommand::Resend(arguments) => return resend(client, arguments, as_json).await,
+        SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
+        SinkCommand::Retry(arguments) => return settle(client, arguments, ("retry", "to send again"), as_json).await,
+        SinkCommand::Drop(arguments) => return settle(client, arguments, ("drop", "dropped"), as_json).await,
+        SinkCommand::Rm { sink, accept_loss } => {
+            client.ask(Method::DELETE, &sink.path(&format!("?accept_loss={accept_loss}"))).await?;
+            output::note(format_args!("sink {} is removed; its buckets stay", sink.name));
+            return Ok(());
+        }
+    };
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    if matches!(command, SinkCommand::Ls) { print_sinks(&answer) } else { print_sink(&answer) }
+}
+
+fn events(count: u64) -> String {
+    format!("{count} event{}", if count == 1 { "" } else { "s" })
+}
+
+/// Sends an order for these ids in as many requests as it takes.
+async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected, Failure> {
+    let mut total = Affected::default();
+    for ids in ids.chunks(IDS_PER_ORDER) {
+        let part: Affected = read(Some(&client.tell(Method::POST, path, &json!({ "ids": ids })).await?))?;
+        total = Affected { events: total.events + part.events, gone: total.gone + part.gone };
+    }
+    Ok(total)
+}
+
+/// Prints what an order did, and fails if some of the named ids were not what it takes.
+fn report(affected: Affected, (named, takes): (usize, &str), done: &str, as_json: bool) -> Done {
+    if as_json {
+        output::json(&json!(affected));
+    } else {
+        output::line(format_args!("{} {done}", events(affected.events)));
+    }
+    let others = (named as u64).saturating_sub(affected.events + affected.gone);
+    let message = match (affected.gone, others) {
+        (0, 0) => return Ok(()),
+        (0, _) => format!("{others} of the ids named no {takes} event of this sink"),
+        (gone, _) => format!("the log no longer keeps {}; `ringfort sink copy` sends all present values", events(gone)),
+    };
+    Err(Failure::new(Exit::CheckFailed, message))
+}
+
+async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> Done {
+    let ResendArguments { sink, from, to, ids } = arguments;
+    let (affected, named) = if let Some(file) = ids {
+        let file = ids::IdFile::read(file)?;
+        let ids: Vec<&str> = file.ids()?.into_iter().collect();
+        (order_ids(client, &sink.path("/resend"), &ids).await?, ids.len())
+    } else {
+        let span = json!({ "from": from, "to": to });
+        (read(Some(&client.tell(Method::POST, &sink.path("/resend"), &span).await?))?, 0)
+    };
+    report(affected, (named, "delivered"), "to send again", as_json)
+}
+
+async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&str, &str), as_json: bool) -> Done {
+    let path = arguments.sink.path(&format!("/parked/{order}"));
+    let mut ids: Vec<&str> = arguments.id.iter().map(String::as_str).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    let affected = if arguments.all {
+        read(Some(&client.tell(Method::POST, &path, &json!({ "all": true })).await?))?
+    } else {
+        order_ids(client, &path, &ids).await?
+    };
+    report(affected, (ids.len(), "parked"), done, as_json)
+}
+
+async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
+    let (mut all, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = client.ask(Method::GET, &sink.path(&format!("/parked{after}"))).await?;
+        all.extend(read::<Vec<Value>>(page.get("parked"))?);
+        let Some(next) = page.get("next").and_then(Value::as_str) else { break };
+        after = format!("?after={}", escape(next.as_bytes()));
+    }
+    if as_json {
+        output::json(&json!({ "parked": all }));
+        return Ok(());
+    }
+    let row = |it: Value| ["id", "bucket", "key", "why"].map(|field| text(it.get(field).and_then(Value::as_str)));
+    print_table(Some(&all.into()), ["ID", "BUCKET", "KEY", "WHY"], row, "no event is parked")
+}
+
+fn print_sinks(answer: &Value) -> Done {
+    let row = |it: SinkView| {
+        let (buckets, waiting, parked) =
+            (it.definition.buckets.join(","), it.waiting.to_string(), it.parked.to_string());
+        [it.name, buckets, it.definition.to, it.state, waiting, parked, text(it.oldest), text(it.last_error)]
+    };
+    let head = ["NAME", "BUCKETS", "TO", "STATE", "WAITING", "PARKED", "OLDEST", "ERROR"];
+    print_table(answer.get("sinks"), head, row, "there are no sinks; `ringfort sink create` makes one")
+}
+
+fn print_sink(answer: &Value) -> Done {
+    let sink: SinkView = read(Some(answer))?;
+    let secret = answer.get("secret").and_then(Value::as_str);
+    let left = |hours: u64| if hours < 48 { format!("{hours} hours") } else { format!("{} days", hours / 24) };
+    let mut lines = vec![
+        ("name", sink.name),
+        ("buckets", sink.definition.buckets.join(", ")),
+        ("to", sink.definition.to + if sink.definition.single { ", one event a request" } else { "" }),
+        ("secret", text(secret.or(sink.has_secret.then_some("stored")))),
+        ("keep", text(sink.definition.keep)),
+        ("behind", text(sink.definition.behind)),
+        ("state", sink.state),
+        ("copying", sink.copying.join(", ")),
+        ("waiting", sink.waiting.to_string()),
+        ("oldest", text(sink.oldest)),
+        ("parked", sink.parked.to_string()),
+        ("error", text(sink.last_error)),
+        ("log", format!("{} of {}", output::size(sink.log_bytes), output::size(sink.log_bytes_max))),
+        ("full in", text(sink.hours_left.map(left))),
+        ("not counted", sink.silent.join(", ")),
+    ];
+    lines.retain(|(_, value)| !value.is_empty());
+    output::table(&lines.iter().map(|(name, value)| vec![(*name).to_owned(), cell(value)]).collect::<Vec<_>>());
+    if secret.is_some() {
+        output::note("give the secret to the receiver now: it is not shown again");
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! `ringfort sink balance`: the counts of each hour, and their comparison with the ids that a receiver has.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use clap::Args;
+use hyper::Method;
+use serde_json::json;
+
+use super::ids::IdFile;
+use super::{Named, events};
+use crate::client::{Client, escape};
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::tasks::{print_table, read};
+use ringfort_base::exit::Exit;
+use ringfort_base::time;
+use ringfort_node::sinks::view::{HourView, IdsView};
+use ringfort_proto::log::entry;
+
+/// How far the balance reaches back.
+const KEPT_MS: u64 = 62 * 86_400_000;
+
+#[derive(Args, Debug)]
+pub struct BalanceArguments {
+    #[command(flatten)]
+    sink: Named,
+    /// The first date or hour, such as 2026-12-01 or 2026-12-01T14 (UTC) [default: 24 hours back; with --have, 62 days]
+    #[arg(long, value_name = "TIME")]
+    from: Option<String>,
+    /// The last date or hour [default: now]
+    #[arg(long, value_name = "TIME")]
+    to: Option<String>,
+    /// A file with the receiver's ids, one in each line; prints the delivered ids that it lacks
+    #[arg(long, value_name = "FILE")]
+    have: Option<PathBuf>,
+}
+
+pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_json: bool) -> Done {
+    let BalanceArguments { sink, from, to, have } = arguments;
+    let file = have.as_deref().map(IdFile::read).transpose()?;
+    let have = file.as_ref().map(IdFile::ids).transpose()?;
+    let oldest = have.is_some().then(|| time::rfc3339(time::wall_ms().saturating_sub(KEPT_MS)));
+    let ends = [("from", from.as_deref().or(oldest.as_deref())), ("to", to.as_deref())];
+    let ends = ends.into_iter().filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
+    let answer =
+        client.ask(Method::GET, &sink.path(&format!("/balance?{}", ends.collect::<Vec<_>>().join("&")))).await?;
+    if let Some(have) = have {
+        return compare(client, sink, &read::<Vec<_>>(answer.get("hours"))?, &have, as_json).await;
+    }
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    let row = |it: HourView| {
+        let [changes, delivered, waiting, parked, dropped] =
+            [it.changes, it.delivered, it.waiting, it.parked, it.dropped].map(|count| count.to_string());
+        [it.hour, changes, delivered, waiting, parked, dropped, it.sum]
+    };
+    let head = ["HOUR (UTC)", "CHANGES", "DELIVERED", "WAITING", "PARKED", "DROPPED", "SUM"];
+    print_table(answer.get("hours"), head, row, "there are no changes in these hours")
+}
+
+/// Only the missing ids go to standard output, so that `resend --ids` can read it.
+async fn compare(client: &Client, sink: &Named, hours: &[HourView], have: &BTreeSet<&str>, as_json: bool) -> Done {
+    let mut missing = Vec::new();
+    for hour in hours {
+        let of_hour = have.range(hour.hour.as_str()..).take_while(|id| id.starts_with(&hour.hour));
+        let (count, sum) = of_hour.fold((0, 0), |(count, sum), id| (count + 1, sum + entry::weight(id)));
+        if count != hour.delivered || sum.to_string() != hour.sum {
+            let lacking = missing_in(client, sink, &hour.hour, have).await?;
+            let HourView { hour, delivered, .. } = hour;
+            output::note(format_args!("{hour}: {delivered} delivered, {count} in the file, {} missing", lacking.len()));
+            missing.extend(lacking);
+        }
+    }
+    if as_json {
+        output::json(&json!({ "hours": hours, "missing": missing }));
+    } else {
+        missing.iter().for_each(output::line);
+    }
+    let total = |count: fn(&HourView) -> u64| hours.iter().map(count).sum::<u64>();
+    let (waiting, parked, dropped) = (total(|it| it.waiting), total(|it| it.parked), total(|it| it.dropped));
+    let delivered = total(|it| it.delivered);
+    output::note(format_args!("{delivered} delivered, {waiting} waiting, {parked} parked, {dropped} dropped"));
+    if missing.is_empty() {
+        output::note("the receiver has every delivered event");
+        return Ok(());
+    }
+    let lacks = events(missing.len() as u64);
+    let message =
+        format!("the receiver lacks {lacks}; `ringfort sink resend {} --ids FILE` takes this list", sink.name);
+    Err(Failure::new(Exit::CheckFailed, message))
+}
+
+async fn missing_in(client: &Client, sink: &Named, hour: &str, have: &BTreeSet<&str>) -> Result<Vec<String>, Failure> {
+    let (mut missing, mut after) = (Vec::new(), String::new());
+    loop {
+        let path = sink.path(&format!("/ids?hour={}&limit=100000{after}", escape(hour.as_bytes())));
+        let page: IdsView = read(Some(&client.ask(Method::GET, &path).await?))?;
+        missing.extend(page.ids.into_iter().filter(|id| !have.contains(id.as_str())));
+        let Some(next) = page.next else { return Ok(missing) };
+        after = format!("&after={}", escape(next.as_bytes()));
+    }
+}

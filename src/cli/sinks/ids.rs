@@ -1,0 +1,95 @@
+//! Files with one event id in each line, as psql, a spreadsheet or PowerShell saves them.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::Path;
+
+use crate::output::Failure;
+use crate::secret;
+use ringfort_base::exit::Exit;
+use ringfort_proto::log::entry;
+
+/// Some 25 million ids.
+const FILE_BYTES_MAX: usize = 1 << 30;
+/// An id begins with its hour: `2026-12-01T14`.
+const HOUR_BYTES: usize = 13;
+
+pub(super) struct IdFile {
+    name: String,
+    text: String,
+}
+
+impl IdFile {
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        let (name, mut bytes) = (path.display().to_string(), secret::read_whole(path, FILE_BYTES_MAX)?);
+        if bytes.starts_with(&[0x1f, 0x8b]) {
+            let packed = std::mem::take(&mut bytes);
+            let mut unpacked = flate2::read::MultiGzDecoder::new(packed.as_slice()).take(FILE_BYTES_MAX as u64 + 1);
+            if unpacked.read_to_end(&mut bytes).map_err(|error| Failure::io(&name, &error))? > FILE_BYTES_MAX {
+                return Err(Failure::new(Exit::BadData, format!("{name} has more than 1 GiB; nothing was sent")));
+            }
+        }
+        Ok(Self { name, text: decode(bytes) })
+    }
+
+    /// A header, its rule and a footer in brackets are skipped. Any other line must be an id, or a file with several
+    /// columns would look as if all ids were missing.
+    pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
+        let lines =
+            self.text.lines().map(|line| line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}'));
+        let mut ids = BTreeSet::new();
+        for (nth, (at, line)) in lines.enumerate().filter(|(_, line)| !line.is_empty()).enumerate() {
+            let is_header = nth == 0 && line.starts_with(char::is_alphabetic);
+            let is_frame = line.chars().all(|c| c == '-' || c == '─') || (line.starts_with('(') && line.ends_with(')'));
+            if is_id(line) {
+                ids.insert(line);
+            } else if !is_header && !is_frame {
+                let message = format!("{}: line {} is no event id; write one id in each line", self.name, at + 1);
+                return Err(Failure::new(Exit::BadData, message));
+            }
+        }
+        Ok(ids)
+    }
+}
+
+fn is_id(line: &str) -> bool {
+    let is_plain =
+        |rest: &str| rest.len() > 1 && rest.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+    line.split_at_checked(HOUR_BYTES).is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_plain(rest))
+}
+
+fn decode(bytes: Vec<u8>) -> String {
+    let unit: fn([u8; 2]) -> u16 = match bytes.as_slice() {
+        [0xff, 0xfe, ..] | [_, 0, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => {
+            return String::from_utf8(bytes)
+                .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        }
+    };
+    String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{IdFile, decode};
+
+    fn count(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
+        let file = IdFile { name: "f".to_owned(), text: decode(bytes.into()) };
+        file.ids().map(|ids| ids.len()).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn ids_are_found_as_tools_save_them() {
+        let (a, b) = ("2026-12-01T14.1.2", "2026-12-01T15.1.3");
+        let psql = format!("   id   \n--------\n {a}\n {b}\n {a}\n(3 rows)\n\n");
+        let windows = format!("\u{feff}\"id\"\r\n\"{a}\"\r\n\"{b}\"\r\n");
+        assert_eq!([count(psql), count(windows.clone()), count(format!("{a}\n{b}"))], [Ok(2), Ok(2), Ok(2)]);
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            assert_eq!(count(windows.encode_utf16().flat_map(unit).collect::<Vec<_>>()), Ok(2));
+        }
+        assert_eq!(count(""), Ok(0));
+        assert!(count(format!("{a},7\n")).unwrap_err().contains("line 1"));
+        assert!(count(format!("id\n\n{a}\norder-7\n")).unwrap_err().contains("line 4"));
+    }
+}

@@ -1,0 +1,287 @@
+//! `/sinks`: all sinks with the form for a new one, and one sink with its parked events, its balance and its form.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_base::time;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::sinks::{check_data, name, span};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
+use ringfort_node::sinks::view::{Affected, HourView, ParkedView, SinkView};
+use ringfort_node::sinks::{Order, Selection, SinkAction, check_name, may_define};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::log::sink::{Document, PULL};
+
+pub const LIST: &str = "/sinks";
+pub const ONE: &str = "/sinks/{name}";
+pub const ACTION: &str = "/sinks/{name}/{action}";
+
+/// The longest URL and list of buckets, with every byte escaped.
+const FORM_BYTES_MAX: usize = 32 * 1024;
+const PARKED_PAGE: usize = 20;
+
+const DONE: &[(&str, &str)] = &[
+    ("create", "The sink is made. It first sends what its buckets hold."),
+    ("change", "The sink is changed."),
+    ("pause", "The sink is paused. Changes wait in the log."),
+    ("resume", "The sink delivers again."),
+    ("copy", "The sink sends all values of its buckets again."),
+    ("resend", "Delivered events to send again:"),
+    ("retry", "Parked events to send again:"),
+    ("drop", "Parked events dropped:"),
+    ("remove", "The sink is removed. Its buckets stay."),
+];
+
+/// What a visitor may do with sinks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rights {
+    operate: bool,
+    define: bool,
+}
+
+impl Rights {
+    #[must_use]
+    pub fn of(caller: &Caller) -> Self {
+        Self { operate: caller.may(Need::Operate), define: may_define(caller) }
+    }
+}
+
+fn given(text: &str) -> Option<&str> {
+    Some(text.trim()).filter(|text| !text.is_empty())
+}
+
+fn document(form: &Form) -> Document {
+    let text = |field| given(form.text(field)).map(str::to_owned);
+    Document {
+        buckets: form.text("buckets").split([',', ' ']).filter_map(given).map(str::to_owned).collect(),
+        to: text("to").unwrap_or_default(),
+        single: text("single").is_some(),
+        keep: text("keep"),
+        behind: text("behind"),
+        secret: text("secret").map(Secret::new),
+    }
+}
+
+#[derive(Template)]
+#[template(path = "sinks/page.html")]
+struct Frame {
+    page: Page,
+    done: String,
+    /// Delivered events that a resend could not send.
+    gone: u64,
+    /// Shown once, after the cluster has made it.
+    secret: Option<String>,
+    live: String,
+    rights: Rights,
+    /// None on the list.
+    detail: Option<Detail>,
+    /// What the form shows. It never shows the secret.
+    name: String,
+    fields: Document,
+    wrong: String,
+}
+
+/// The parts of one sink's page that are too costly to keep live.
+struct Detail {
+    sink: SinkView,
+    from: String,
+    to: String,
+    /// The latest first, or why there are none.
+    hours: Result<Vec<HourView>, String>,
+    /// None for a visitor who may not see the data.
+    parked: Option<Result<Vec<ParkedView>, String>>,
+}
+
+#[derive(Template)]
+#[template(path = "sinks/list.html")]
+struct List {
+    sinks: Vec<SinkView>,
+    rights: Rights,
+}
+
+#[derive(Template)]
+#[template(path = "sinks/one.html")]
+struct One<'a> {
+    sink: &'a SinkView,
+    rights: Rights,
+}
+
+/// The live part of the list, or of one sink.
+pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
+    let Some(name) = name else { return List { sinks: node.sinks().views(rights.define).await, rights }.render().ok() };
+    check_name(name).ok()?;
+    One { sink: &node.sinks().view(name, rights.define).await.ok()?, rights }.render().ok()
+}
+
+impl Detail {
+    /// A part that fails says why, so that the rest of the page still works while machines are down.
+    async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
+        let sink = node.sinks().view(name, may_define(caller)).await?;
+        let (from, to) = (query.text("from")?.unwrap_or_default(), query.text("to")?.unwrap_or_default());
+        let why = |problem: Problem| show::sentence(&problem.detail);
+        let hours = async {
+            let (from_ms, to_ms) = span(given(from), given(to), time::wall_ms())?;
+            Ok(node.sinks().balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
+        };
+        let (hours, mut parked) = (hours.await.map_err(why), None);
+        if sink.parked > 0 && caller.may(Need::Data) {
+            let page = node.sinks().parked(name, query.text("after")?, PARKED_PAGE).await;
+            parked = Some(page.map_err(|error| why(error.into())));
+        }
+        Ok(Self { sink, from: from.to_owned(), to: to.to_owned(), hours, parked })
+    }
+}
+
+impl Frame {
+    async fn of(node: &Node, visit: &Visit, name: Option<&str>, query: &Query) -> Result<Self, Problem> {
+        let (rights, mut page) = (Rights::of(&visit.caller), Page::new(node, visit, Section::Data, "Sinks"));
+        page.live = "/live?view=sinks".to_owned();
+        let (detail, fields, live) = if let Some(name) = name {
+            let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;
+            (page.title, page.live) = (format!("Sink {name}"), format!("/live?view=sinks&id={name}"));
+            let (fields, live) = (detail.sink.definition.clone(), One { sink: &detail.sink, rights }.render().ok());
+            (Some(detail), fields, live)
+        } else {
+            (None, Document::default(), live(node, None, rights).await)
+        };
+        let (live, done, name, wrong) = (live.unwrap_or_default(), String::new(), String::new(), String::new());
+        Ok(Self { page, done, gone: 0, secret: None, live, rights, detail, name, fields, wrong })
+    }
+
+    fn refuse(self, problem: &Problem) -> Answer {
+        page::render_refused(problem, &Self { wrong: show::sentence(&problem.detail), ..self })
+    }
+}
+
+/// `GET /sinks`.
+pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let done = page::done(&uri, DONE)?.to_owned();
+    page::render(&Frame { done, ..Frame::of(&node, &visit, None, &Query::default()).await? })
+}
+
+/// `GET /sinks/{name}`.
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let query = Query::parse(&uri, &["done", "events", "gone", "from", "to", "after"])?;
+    let events = query.number::<u64>("events")?.map(|events| format!(" {}.", show::count(events)));
+    let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
+    let gone = query.number("gone")?.unwrap_or_default();
+    page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, 1)?), &query).await? })
+}
+
+/// `POST /sinks`.
+pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    define(&node, visit, None, &form).await
+}
+
+/// `POST /sinks/{name}`.
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (name(&uri, 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    define(&node, visit, Some(&name), &form).await
+}
+
+async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Form) -> Answer {
+    let (name, no_query) = (existing.unwrap_or_else(|| form.text("name").trim()), Query::default());
+    let defined = async {
+        check_name(name)?;
+        match (existing, node.sinks().view(name, false).await) {
+            (None, Ok(_)) => Err(Reason::Conflict.because(format!("there is a sink `{name}` already")).into()),
+            (Some(_), Err(error)) => Err(error),
+            _ => node.sinks().put(&visit.caller, name, document(form)).await,
+        }
+    };
+    let defined: Result<_, NodeError> = Box::pin(defined).await;
+    let done = if existing.is_some() { "change" } else { "create" };
+    match defined.map(|defined| defined.secret) {
+        Ok(None) => Ok(page::see_other(&format!("{LIST}/{name}?done={done}"))),
+        // A redirect would have to carry the secret in its URL.
+        Ok(secret) => {
+            visit.here = format!("{LIST}/{name}");
+            page::render(&Frame { secret, ..Frame::of(node, &visit, Some(name), &no_query).await? })
+        }
+        Err(error) => {
+            let frame = Frame::of(node, &visit, existing, &no_query).await?;
+            Frame { name: name.to_owned(), fields: document(form), ..frame }.refuse(&error.into())
+        }
+    }
+}
+
+/// `POST /sinks/{name}/{action}`.
+pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, action) = (name(&uri, 1)?, path::segment(uri.path(), 2)?);
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    match Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await {
+        Ok(_) if action == "remove" => Ok(page::see_other(&format!("{LIST}?done=remove"))),
+        Ok(affected) => {
+            let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
+            Ok(page::see_other(&format!("{LIST}/{name}?done={action}{}", counts.unwrap_or_default())))
+        }
+        Err(problem) => {
+            visit.here = format!("{LIST}/{name}");
+            Frame::of(&node, &visit, Some(&name), &Query::default()).await?.refuse(&problem)
+        }
+    }
+}
+
+async fn carry_out(
+    node: &Node,
+    caller: &Caller,
+    name: &str,
+    action: &str,
+    form: &Form,
+) -> Result<Option<Affected>, Problem> {
+    if !["pause", "resume", "retry"].contains(&action) {
+        check_data(node, caller, name).await?;
+    }
+    let act = async |action| Ok(node.sinks().act(caller, name, action).await.map(|()| None)?);
+    let order = async |order, selection| Ok(Some(node.sinks().order(caller, name, order, selection).await?));
+    let parked = || match form.text("id") {
+        "all" => Selection::All,
+        id => Selection::Ids(vec![id.to_owned()]),
+    };
+    match action {
+        "pause" => act(SinkAction::Pause).await,
+        "resume" => act(SinkAction::Resume).await,
+        "copy" => act(SinkAction::Copy).await,
+        "remove" => act(SinkAction::Remove { accept_loss: given(form.text("accept_loss")).is_some() }).await,
+        "retry" => order(Order::Retry, parked()).await,
+        "drop" => order(Order::Drop, parked()).await,
+        "resend" => {
+            let (from_ms, to_ms) = span(Some(form.text("from")), given(form.text("to")), time::wall_ms())?;
+            order(Order::Resend, Selection::Between { from_ms, to_ms }).await
+        }
+        _ => Err(Problem::new(StatusCode::NOT_FOUND, "no_such_action", "a sink has no such action")),
+    }
+}
+
+/// The icon and the words for the state of a sink.
+fn state(sink: &SinkView) -> (&'static str, &'static str) {
+    match sink.state.as_str() {
+        "paused" => ("pause", "Paused"),
+        "failing" => ("bad", "Failing"),
+        "copying" => ("play", "Copying"),
+        "sending" if sink.definition.to == PULL => ("clock", "Waits for a consumer"),
+        "sending" => ("play", "Sending"),
+        _ if sink.parked > 0 => ("warn", "Has parked events"),
+        _ => ("ok", "Up to date"),
+    }
+}
+
+fn time_left(hours: &u64) -> String {
+    match *hours {
+        0 => "less than an hour".to_owned(),
+        1..48 => show::plural(hours, "hour", "hours"),
+        _ => show::plural(hours / 24, "day", "days"),
+    }
+}
