@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::disk::KeyId;
 use crate::queue::Us;
 use crate::rng::Rng;
-use ringfort_base::codec;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::Object;

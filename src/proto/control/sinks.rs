@@ -201,3 +201,76 @@ impl SinkCommand {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::format::Level;
+    use crate::control::{Birth, Command};
+    use ringfort_base::codec;
+    use ringfort_base::id::{ClusterId, NodeId, PartitionId};
+
+    fn state() -> State {
+        let mut state = State::default();
+        let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
+        let bucket = Command::PutBucket { name: "b".to_owned(), definition: bucket::Definition::default() };
+        for command in [Command::Begin(birth), Command::RaiseLevel(Level::ONE.format().unwrap()), bucket] {
+            state.apply(command).unwrap();
+        }
+        state
+    }
+
+    fn put(name: &str) -> SinkCommand {
+        let definition = Definition { url: Some("http://a".to_owned()), single: true, keep_ms: 2, behind_ms: 3 };
+        let secret = Some(Secret::new("s".to_owned()));
+        SinkCommand::Put { name: name.to_owned(), buckets: vec!["b".to_owned()], definition, secret, paused: false }
+    }
+
+    #[test]
+    fn a_log_follows_its_bucket_and_lives_as_long_as_it_has_a_sink() {
+        let mut state = state();
+        let mut raises_epochs = |command| {
+            let before = state.layout.assignment(PartitionId(7)).epoch;
+            state.apply(Command::Sink(command)).unwrap();
+            (state.layout.assignment(PartitionId(7)).epoch > before, state.log_id("b"))
+        };
+        let remove = |name: &str| SinkCommand::Remove { name: name.to_owned() };
+        let (first, second) = (Some(BucketId(2 | LOG_BIT)), Some(BucketId(3 | LOG_BIT)));
+        let seen = [put("x"), put("x"), put("y"), remove("x"), remove("y"), put("x")].map(&mut raises_epochs);
+        assert_eq!(seen, [(true, first), (false, first), (true, first), (true, first), (true, None), (true, second)]);
+
+        let definition = bucket::Definition { n: 5, r: 3, w: 3, ..bucket::Definition::default() };
+        state.apply(Command::PutBucket { name: "b".to_owned(), definition }).unwrap();
+        assert_eq!(state.buckets["~log.1"].numbers, state.buckets["b"].numbers);
+        assert!(state.apply(Command::RemoveBucket { name: "b".to_owned() }).is_err());
+    }
+
+    #[test]
+    fn a_report_of_an_earlier_copy_does_not_end_a_later_one() {
+        let mut state = state();
+        let ended = |copies| SinkCommand::Copied { feed: SinkId(1), copies, to: None };
+        let runs = [put("x"), SinkCommand::Copy { name: "x".to_owned() }, ended(0), ended(1)].map(|command| {
+            state.apply(Command::Sink(command)).unwrap();
+            state.sink("x").unwrap().feeds["b"].copied_to.is_some()
+        });
+        assert_eq!(runs, [true, true, true, false]);
+    }
+
+    #[test]
+    fn stored_forms_keep_their_bytes() {
+        let (mut state, name) = (state(), || "x".to_owned());
+        state.apply(Command::Sink(put("x"))).unwrap();
+        let stored = postcard::to_stdvec(&state).unwrap();
+        assert!(codec::hex(&stored).ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001"));
+        assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
+        let commands = [
+            put("x"),
+            SinkCommand::Remove { name: name() },
+            SinkCommand::Pause { name: name(), paused: true },
+            SinkCommand::Copy { name: name() },
+            SinkCommand::Copied { feed: SinkId(1), copies: 2, to: Some(Blob(b"k"[..].into())) },
+        ];
+        let golden = "0001780101620108687474703a2f2f61010203010173000101780201780103017804010201016b";
+        assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), golden);
+    }
+}
