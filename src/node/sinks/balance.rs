@@ -137,6 +137,10 @@ impl SinkService {
         if !(1..=IDS_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {IDS_MAX}")));
         }
+        if after.is_none() {
+            // As in the balance, what a receiver has taken until now counts as delivered.
+            self.ask_all(SinkRequest::Save).await;
+        }
         feeds.sort_by_key(|fed| fed.log);
         let mut ids = Vec::new();
         for fed in feeds {
