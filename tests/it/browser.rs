@@ -13,4 +13,5 @@ mod pages;
 mod people;
 mod rescue;
 mod sight;
+mod sinks;
 mod watch;

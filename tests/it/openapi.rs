@@ -99,6 +99,7 @@ async fn answers_are_what_the_document_says() {
             "/v1/sources/feed",
             json!({ "from": format!("{}/healthz", node.url().await), "bucket": "feed", "every": "400d" }),
         ),
+        ("PUT", "/v1/sinks/airports", json!({ "buckets": ["airports"], "to": "pull" })),
         ("PUT", "/v1/users/alice", json!({ "scopes": ["admin"], "password": "correct horse battery" })),
         ("POST", "/v1/tokens", json!({ "name": "line-3", "scopes": ["device:write"], "ttl": "1h" })),
     ] {
@@ -106,6 +107,7 @@ async fn answers_are_what_the_document_says() {
         assert!(reply.status < 300, "{method} {path}: {reply:?}");
     }
     crate::sources::settled(&owner, "feed", 1).await;
+    let parked = crate::sinks::park_one(&owner, "airports").await;
     let document = call(&owner, "GET", "/v1/openapi.json", &[], "").await.json();
     let mut checked = 0;
     for (template, methods) in document["paths"].as_object().unwrap() {
@@ -116,6 +118,7 @@ async fn answers_are_what_the_document_says() {
         let path = template.replace("{bucket}", "airports").replace("{name}", "airports").replace("{key}", "EDDF");
         let path = path.replace("/v1/crashes/{id}", &format!("/v1/crashes/{}", crash.as_str()));
         let path = path.replace("/v1/sources/airports", "/v1/sources/feed");
+        let path = path.replace("/ids", &format!("/ids?hour={}", &parked[..13]));
         let path = path.replace("{id}", "1");
         let reply = call(&owner, "GET", &path, &[], "").await;
         assert_eq!(reply.status, 200, "{path}: {reply:?}");

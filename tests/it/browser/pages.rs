@@ -1,9 +1,11 @@
 //! Every page the console has, with something of everything in it, is what a page must be.
 
 use ringfort::console;
+use serde_json::json;
 
 use crate::browser::house::House;
 use crate::browser::inspect::Inspector;
+use crate::tasks::ask;
 
 /// Rows that are not asked for by the list of pages, and why.
 const NO_PAGES: [(&str, &str); 12] = [
@@ -64,6 +66,8 @@ const PAGES: &[(&str, &str)] = &[
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),
+    ("sinks", "/sinks"),
+    ("sink", "/sinks/erp"),
     ("sources", "/sources"),
     ("source", "/sources/feed"),
     ("tasks", "/tasks"),
@@ -136,6 +140,8 @@ async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     }
     inspector.refusal(&house.browser, "link-used-up", &house.at("/sign-in/link/AAAA-AAAA"), 404).await;
     house.furnish().await;
+    let sink = json!({ "buckets": ["void"], "to": "pull" });
+    assert_eq!(ask(&house.node.owner(), "PUT", "sinks/erp", sink).await.status, 201);
     house.sign_in().await;
     for (name, path) in PAGES {
         inspector.page(&house.browser, name, &house.at(path)).await;

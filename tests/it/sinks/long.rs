@@ -56,7 +56,8 @@ impl Postgres {
     /// The server refuses to run as root.
     fn tool(&self, name: &str) -> Command {
         let version = fs::read_dir("/usr/lib/postgresql").unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
-        let in_front: &[&str] = if rustix::process::geteuid().is_root() { &["runuser", "-u", "postgres", "--"] } else { &[] };
+        let in_front: &[&str] =
+            if rustix::process::geteuid().is_root() { &["runuser", "-u", "postgres", "--"] } else { &[] };
         let mut command = Command::new("env");
         command.args(in_front).arg(version.join("bin").join(name)).current_dir(self.0.path());
         command
@@ -183,7 +184,8 @@ async fn balance_closes(client: &Client, database: &Postgres) -> bool {
          FROM events GROUP BY 1 ORDER BY 1",
     );
     let balance = get(client, "sinks/erp/balance").await;
-    let line = |it: &Value| format!("{}|{}|{}", it["hour"].as_str().unwrap(), it["changes"], it["sum"].as_str().unwrap());
+    let line =
+        |it: &Value| format!("{}|{}|{}", it["hour"].as_str().unwrap(), it["changes"], it["sum"].as_str().unwrap());
     balance["hours"].as_array().unwrap().iter().map(line).eq(theirs.lines())
 }
 
@@ -191,13 +193,20 @@ async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     let (client, dir) = (cluster.client(0), cluster.dir.path());
     let export = call(&client, "GET", "/v1/export/orders", &[], "").await;
     let rows = export.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let bucket: BTreeMap<_, _> = rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect();
+    let bucket: BTreeMap<_, _> =
+        rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect();
     let table = database.ask("SELECT key, value FROM items WHERE value IS NOT NULL");
-    let row = |line: &str| line.split_once('|').map(|(key, value)| (key.to_owned(), serde_json::from_str(value).unwrap()));
-    assert!(bucket.len() as u64 == changes() / 8 && bucket == table.lines().filter_map(row).collect(), "{} keys", bucket.len());
+    let row =
+        |line: &str| line.split_once('|').map(|(key, value)| (key.to_owned(), serde_json::from_str(value).unwrap()));
+    assert!(
+        bucket.len() as u64 == changes() / 8 && bucket == table.lines().filter_map(row).collect(),
+        "{} keys",
+        bucket.len()
+    );
     assert!(balance_closes(&client, database).await);
 
-    let lost = database.ask("DELETE FROM events WHERE id = (SELECT id FROM events ORDER BY md5(id) LIMIT 1) RETURNING id");
+    let lost =
+        database.ask("DELETE FROM events WHERE id = (SELECT id FROM events ORDER BY md5(id) LIMIT 1) RETURNING id");
     assert!(!balance_closes(&client, database).await);
     fs::write(dir.join("have"), database.ask("SELECT id FROM events")).unwrap();
     let compared = run(cluster, "sink balance erp --have have").await;
@@ -245,7 +254,10 @@ async fn every_change_reaches_postgresql_through_kills_a_wiped_disk_and_a_dead_r
     let number = |query| database.ask(query).parse::<u64>().unwrap();
     let arrived = number("SELECT count(*) FROM (SELECT DISTINCT key, value FROM events) AS changes");
     let (ids, received) = (number("SELECT count(*) FROM events"), number("SELECT sum(times) FROM events"));
-    eprintln!("{} changes in {took:.0?}, {kills} kills, receiver down for {down:.0?}: {arrived} arrived, as {ids} ids in {received} events", changes());
+    eprintln!(
+        "{} changes in {took:.0?}, {kills} kills, receiver down for {down:.0?}: {arrived} arrived, as {ids} ids in {received} events",
+        changes()
+    );
     assert_eq!(arrived, changes());
     assert!((received - arrived) * 100 <= arrived * 2, "too many repeats");
     check_receiver(&cluster, &database).await;
@@ -270,7 +282,8 @@ async fn bin(is_up: Arc<AtomicBool>) -> String {
 
 /// Durable writes a second: 64 connections, 10,000 keys, values of 1 KiB.
 async fn write_rate(cluster: &Cluster, bucket: &str) -> f64 {
-    let report = run(cluster, &format!("load --json --mix 0 --rate 0 --seconds 4 --size 1024 --bucket {bucket}")).await.json();
+    let report =
+        run(cluster, &format!("load --json --mix 0 --rate 0 --seconds 4 --size 1024 --bucket {bucket}")).await.json();
     assert_eq!(report["failed"], 0, "{report}");
     report["answered"].as_f64().unwrap() / 4.0
 }
@@ -313,7 +326,10 @@ async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
         sleep(Duration::from_millis(200)).await;
     }
     let draining = began.elapsed();
-    let told = format!("MiB with none, a tenth and all of {} waiting: {memory:?}; written in {writing:.1?}, drained in {draining:.1?}", changes());
+    let told = format!(
+        "MiB with none, a tenth and all of {} waiting: {memory:?}; written in {writing:.1?}, drained in {draining:.1?}",
+        changes()
+    );
     eprintln!("{told}; the log has {} bytes", sink["log_bytes"]);
     assert_speed(memory[2] <= memory[1] + 50 && draining < writing, told);
 }

@@ -34,9 +34,11 @@ pub async fn level_waits_for_finish(site: &Site) {
     let features = [
         ("PUT", "/v1/documents/tariff", "{}"),
         ("PUT", "/v1/sources/feed", source.as_str()),
+        ("PUT", "/v1/sinks/erp", r#"{"buckets":["watched"],"to":"pull"}"#),
         ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),
     ];
     let owner = site.nodes[0].owner();
+    assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);
     for (method, path, body) in features {
         assert_eq!(
             call(&owner, method, path, &[], body.to_owned()).await.problem(),
@@ -44,7 +46,6 @@ pub async fn level_waits_for_finish(site: &Site) {
             "{path}"
         );
     }
-    assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);
     for path in ["/v1/changes/watched", "/v1/kv/watched/key?wait=1s"] {
         assert_eq!(
             call(&owner, "GET", path, &[], "").await.problem(),

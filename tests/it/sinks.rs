@@ -1,0 +1,286 @@
+//! Sinks on real nodes. This file has the helpers, rights, bad input and the manual.
+
+use std::path::Path;
+use std::process::Command;
+
+use ringfort::cli::client::Client;
+use serde_json::{Value, json};
+
+use crate::sinks::receiver::Receiver;
+use crate::support::{self, Ended, Node, Reply, call, client, eventually};
+use crate::tasks::{ask, get};
+
+mod long;
+mod pull;
+mod push;
+pub mod receiver;
+
+/// A lone node with the bucket `orders`, and a receiver beside it.
+struct Shop {
+    node: Node,
+    client: Client,
+    receiver: Receiver,
+    dir: tempfile::TempDir,
+}
+
+impl Shop {
+    async fn start() -> Self {
+        Self::start_with(&[]).await
+    }
+
+    async fn start_with(environment: &[(&str, &str)]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Node::start_with(&dir.path().join("d"), &[], environment).await;
+        assert_eq!(ask(&node.owner(), "PUT", "buckets/orders", json!({ "kind": "lww" })).await.status, 201);
+        Self { client: node.owner(), node, receiver: Receiver::start().await, dir }
+    }
+
+    /// Makes the sink `erp`, which posts to the receiver, and waits for its first copy.
+    async fn push(&self, more: Value) -> Value {
+        create(&self.client, "erp", &self.receiver.url, more).await
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = support::command(self.dir.path(), &line.split(' ').collect::<Vec<_>>());
+        command.env("RINGFORT_DATA", &self.node.data);
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str, code: i32) -> Ended {
+        let ended = support::ended(self.command(line));
+        assert_eq!(ended.code, code, "{line}: {ended:?}");
+        ended
+    }
+
+    async fn alarm(&self, code: &str) -> Option<String> {
+        let status = self.node.status().await;
+        status["alarms"].as_array().unwrap().iter().find(|alarm| alarm["code"] == code).map(Value::to_string)
+    }
+}
+
+/// Makes a sink of `orders` and waits until its first copy is in the log.
+async fn create(client: &Client, name: &str, to: &str, more: Value) -> Value {
+    let mut document = json!({ "buckets": ["orders"], "to": to });
+    document.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+    let made = ask(client, "PUT", &format!("sinks/{name}"), document).await;
+    assert_eq!(made.status, 201, "{made:?}");
+    until(client, name, "the first copy", |sink| sink["copying"] == json!([])).await;
+    made.json()
+}
+
+async fn until(client: &Client, name: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    eventually(what, async || Some(get(client, &format!("sinks/{name}")).await).filter(&holds)).await
+}
+
+async fn settled(client: &Client, name: &str) -> Value {
+    until(client, name, "an empty backlog", |sink| sink["state"] == "idle" && sink["silent"] == json!([])).await
+}
+
+async fn put(client: &Client, key: &str, value: Value) {
+    let json = [("content-type", "application/json")];
+    let stored = call(client, "PUT", &format!("/v1/kv/orders/{key}"), &json, value.to_string()).await;
+    assert_eq!(stored.status, 200, "{stored:?}");
+}
+
+/// Writes `k0`, `k1` … with their number as the value.
+async fn put_many(client: &Client, keys: std::ops::Range<u64>) {
+    let ops: Vec<Value> =
+        keys.map(|n| json!({ "op": "put", "bucket": "orders", "key": format!("k{n}"), "value": n })).collect();
+    let answers = ask(client, "POST", "batch", json!({ "ops": ops })).await.json();
+    assert!(answers["results"].as_array().unwrap().iter().all(|it| it["status"] == 200), "{answers}");
+}
+
+async fn post(client: &Client, path: &str, document: Value) -> Value {
+    let answer = ask(client, "POST", &format!("sinks/{path}"), document).await;
+    assert!(answer.status < 300, "{path}: {answer:?}");
+    if answer.body.is_empty() { Value::Null } else { answer.json() }
+}
+
+/// The next batch that has events.
+async fn next(client: &Client, name: &str, query: &str) -> Value {
+    let path = format!("{name}/next?wait=5s{query}");
+    eventually("a batch", async || Some(post(client, &path, Value::Null).await).filter(|it| it["batch"].is_string()))
+        .await
+}
+
+fn id(event: &Value) -> &str {
+    event["id"].as_str().unwrap()
+}
+
+/// Changes, delivered, waiting, parked, dropped and the sum, over all hours.
+async fn totals(client: &Client, name: &str) -> [u64; 6] {
+    let balance = get(client, &format!("sinks/{name}/balance")).await;
+    let hours = balance["hours"].as_array().unwrap_or_else(|| panic!("{balance}"));
+    let number = |value: &Value| value.as_u64().unwrap_or_else(|| value.as_str().unwrap().parse().unwrap());
+    ["changes", "delivered", "waiting", "parked", "dropped", "sum"]
+        .map(|field| hours.iter().map(|it| number(&it[field])).sum())
+}
+
+/// The sum as the manual defines it.
+fn sum(events: &[Value]) -> u64 {
+    let hash = |event| ring::digest::digest(&ring::digest::SHA256, id(event).as_bytes());
+    events.iter().map(|event| u64::from(u32::from_be_bytes(hash(event).as_ref()[..4].try_into().unwrap()))).sum()
+}
+
+/// Refuses the next event of a pull sink, and returns its id.
+pub async fn park_one(client: &Client, name: &str) -> String {
+    let batch = next(client, name, "&limit=1").await;
+    let id = id(&batch["events"][0]).to_owned();
+    let refused = json!([{ "id": id, "why": "<b>no such item</b>" }]);
+    post(client, &format!("{name}/done"), json!({ "batch": batch["batch"], "refused": refused })).await;
+    id
+}
+
+#[tokio::test]
+async fn data_and_secrets_reach_only_who_may_see_them() {
+    let shop = Shop::start().await;
+    let made = create(&shop.client, "erp", &format!("{}?signature=hidden", shop.receiver.url), Value::Null).await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    put(&shop.client, "hidden", json!("hidden")).await;
+    park_one(&shop.client, "queue").await;
+    let limited = json!({ "name": "limited", "scopes": ["data"], "only": ["orders"] });
+    let limited = ask(&shop.client, "POST", "tokens", limited).await.json();
+    let callers = [
+        client(&shop.node.url().await, Some(limited["token"].as_str().unwrap())),
+        shop.node.client("device", &["device:read", "device:write"]).await,
+        shop.node.client("reader", &["data:read"]).await,
+        shop.node.client("consumer", &["data"]).await,
+        shop.node.client("operator", &["operate"]).await,
+    ];
+    let [_, _, reader, _, operator] = &callers;
+    let mut shown = shop.node.log() + &get(&shop.client, "audit").await.to_string();
+    for path in ["/v1/sinks", "/v1/sinks/erp", "/sinks", "/sinks/erp", "/sinks/queue"] {
+        for caller in [reader, operator] {
+            let reply = call(caller, "GET", path, &[], "").await;
+            assert_eq!(reply.status, 200, "{reply:?}");
+            shown += reply.text();
+        }
+    }
+    for private in ["=hidden", "\"hidden\"", ">hidden<", "no such item", made["secret"].as_str().unwrap()] {
+        assert!(!shown.replace("type=\"hidden\"", "").contains(private), "{private}");
+    }
+    assert_eq!(get(&shop.client, "sinks/erp").await.get("secret"), None);
+    for (method, path, body, expected) in [
+        ("GET", "/balance", Value::Null, [403, 403, 200, 200, 200]),
+        ("GET", "/parked", Value::Null, [403, 403, 403, 200, 403]),
+        ("POST", "/next", Value::Null, [403, 403, 403, 200, 403]),
+        ("POST", "/parked/drop", json!({ "all": true }), [403; 5]),
+        ("POST", "/resend", json!({ "from": "2020-01-01" }), [403; 5]),
+        ("POST", "/copy", Value::Null, [403; 5]),
+        ("PUT", "", json!({ "buckets": ["orders"], "to": "pull" }), [403; 5]),
+        ("DELETE", "?accept_loss=true", Value::Null, [403; 5]),
+        ("POST", "/parked/retry", json!({ "all": true }), [403, 403, 403, 403, 200]),
+        ("POST", "/pause", Value::Null, [403, 403, 403, 403, 200]),
+    ] {
+        for (at, (caller, status)) in callers.iter().zip(expected).enumerate() {
+            let reply = ask(caller, method, &format!("sinks/queue{path}"), body.clone()).await;
+            assert_eq!(reply.status, status, "{method} {path} by caller {at}: {reply:?}");
+        }
+    }
+    for action in ["copy", "drop", "resend", "remove"] {
+        let fields = "id=all&from=2020-01-01&accept_loss=yes";
+        assert_eq!(submit(operator, &format!("/sinks/queue/{action}"), fields).await.status, 403, "{action}");
+    }
+    assert_eq!(submit(operator, "/sinks", "name=x&buckets=orders&to=pull").await.status, 403);
+}
+
+#[tokio::test]
+async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
+    let shop = Shop::start().await;
+    for (field, value, status, cause) in [
+        ("to", json!("https://erp.example/in"), 422, "may_call"),
+        ("to", json!("ftp://127.0.0.1/in"), 422, "pull"),
+        ("buckets", json!([]), 422, "bucket"),
+        ("buckets", json!(["absent"]), 404, "absent"),
+        ("keep", json!("31d"), 422, "30d"),
+        ("behind", json!("soon"), 422, "behind"),
+        ("secret", json!("short"), 422, "whsec_"),
+        ("bucket", json!("orders"), 422, "unknown field"),
+    ] {
+        let mut document = json!({ "buckets": ["orders"], "to": shop.receiver.url });
+        document[field] = value;
+        let refused = ask(&shop.client, "PUT", "sinks/erp", document).await;
+        assert!(refused.status == status && refused.text().contains(cause), "{field}: {refused:?}");
+    }
+    assert_eq!(get(&shop.client, "sinks").await, json!({ "sinks": [] }));
+    shop.push(Value::Null).await;
+    let wrong = submit(&shop.client, "/sinks", "name=b&buckets=orders&to=pull&keep=soon&secret=private").await;
+    assert!(
+        wrong.status == 422 && wrong.text().contains(r#"value="soon""#) && !wrong.text().contains("private"),
+        "{wrong:?}"
+    );
+    assert_eq!(submit(&shop.client, "/sinks", "name=erp&buckets=orders&to=pull").await.status, 409);
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    put(&shop.client, "a", json!(1)).await;
+    until(&shop.client, "queue", "the backlog", |sink| sink["waiting"] == 1).await;
+    for (method, path, body, status, cause) in [
+        ("GET", "sinks/~site", Value::Null, 404, "no sink"),
+        ("GET", "sinks/absent/balance", Value::Null, 404, "absent"),
+        ("POST", "sinks/erp/next", Value::Null, 409, "erp"),
+        ("POST", "sinks/queue/next?limit=501", Value::Null, 422, "500"),
+        ("POST", "sinks/queue/next?lease=2h", Value::Null, 422, "1h"),
+        ("POST", "sinks/queue/next?wait=6m", Value::Null, 422, "5m"),
+        ("POST", "sinks/queue/done", json!({ "batch": "nonsense" }), 422, "batch"),
+        ("GET", "sinks/queue/balance?from=yesterday", Value::Null, 422, "2026-12-01T14"),
+        ("GET", "sinks/queue/ids", Value::Null, 400, "hour"),
+        ("GET", "sinks/queue/ids?hour=noon", Value::Null, 422, "hour"),
+        ("POST", "sinks/queue/resend", json!({}), 422, "either"),
+        ("POST", "sinks/queue/resend", json!({ "ids": ["nonsense"] }), 422, "nonsense"),
+        ("POST", "sinks/queue/parked/drop", json!({ "all": false }), 422, "either"),
+        ("DELETE", "sinks/queue", Value::Null, 409, "accept"),
+        ("DELETE", "sinks/queue?accept_loss=perhaps", Value::Null, 400, "accept_loss"),
+        ("DELETE", "buckets/orders", Value::Null, 409, "sink"),
+    ] {
+        let refused = ask(&shop.client, method, path, body).await;
+        assert!(refused.status == status && refused.text().contains(cause), "{method} {path}: {refused:?}");
+    }
+    assert_eq!(totals(&shop.client, "queue").await[..3], [1, 0, 1]);
+    settled(&shop.client, "erp").await;
+    shop.run("sink rm erp", 0);
+    shop.run("sink rm queue --accept-loss", 0);
+    assert_eq!(ask(&shop.client, "DELETE", "buckets/orders", Value::Null).await.status, 204);
+}
+
+async fn submit(client: &Client, path: &str, fields: &str) -> Reply {
+    call(client, "POST", path, &[("content-type", "application/x-www-form-urlencoded")], fields.to_owned()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_examples_of_the_manual_run() {
+    let shop = Shop::start().await;
+    assert_eq!(ask(&shop.client, "DELETE", "buckets/orders", Value::Null).await.status, 204);
+    let path = format!("{}:{}", Path::new(support::BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let (url, token) = (shop.node.url().await, shop.node.token("manual", &["operate", "data"]).await);
+    let mut printed = String::new();
+    for block in include_str!("../../docs/sinks.md").split("```").skip(1).step_by(2) {
+        let (language, script) = block.split_once('\n').unwrap();
+        let (program, flag) = match language {
+            "sh" => ("sh", "-ec"),
+            "python" => ("python3", "-c"),
+            _ => continue,
+        };
+        if language == "python" {
+            put(&shop.client, "4712", json!(8)).await;
+        }
+        if script.contains("have.txt") {
+            let events = shop.receiver.has(2).await;
+            std::fs::write(shop.dir.path().join("have.txt"), format!(" id\n----\n {}\n(1 row)\n", id(&events[0])))
+                .unwrap();
+        }
+        let mut command = Command::new(program);
+        command
+            .args([flag, &script.replace("https://erp.example/in", &shop.receiver.url)])
+            .current_dir(shop.dir.path());
+        command.envs([("PATH", &path), ("RINGFORT_URL", &url), ("RINGFORT_TOKEN", &token)]);
+        let ended = support::ended(command);
+        assert_eq!(ended.code, 0, "{script}: {ended:?}");
+        printed += &ended.out;
+        settled(&shop.client, "erp").await;
+    }
+    for expected in ["whsec_", "ringfort.put 4712 8", "DELIVERED", "1 event to send again", "2 events to send again"] {
+        assert!(printed.contains(expected), "{expected}: {printed}");
+    }
+    assert_eq!(receiver::table(&pull::files(&shop.dir.path().join("events")))["4711"], json!({ "item": 7 }));
+    assert_eq!(shop.receiver.has(4).await.len(), 4);
+}

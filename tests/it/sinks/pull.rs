@@ -1,0 +1,113 @@
+//! Sinks whose consumers fetch: leases, confirmations, and `ringfort sink pull`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Child;
+
+use serde_json::{Value, json};
+
+use super::receiver::table;
+use super::{Shop, create, id, next, post, put, put_many, settled, sum, totals};
+use crate::cluster::Cluster;
+use crate::support::{self, Node, eventually};
+use crate::tasks::{ask, three_vote};
+
+/// The events in the finished files of a directory.
+pub fn files(directory: &Path) -> Vec<Value> {
+    let paths = std::fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let finished = paths.filter(|path| path.extension().is_some_and(|it| it == "ndjson"));
+    let text: String = finished.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+fn ids(batch: &Value) -> BTreeSet<&str> {
+    batch["events"].as_array().unwrap().iter().map(id).collect()
+}
+
+fn receipt(batch: &Value) -> Value {
+    json!({ "batch": batch["batch"] })
+}
+
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ended_already = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[tokio::test]
+async fn a_lease_ends_and_a_confirmation_survives_a_kill() {
+    let mut shop = Shop::start().await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    let late = async {
+        settled(&shop.client, "queue").await;
+        put_many(&shop.client, 0..10).await;
+    };
+    let (held, ()) = tokio::join!(next(&shop.client, "queue", "&limit=1&lease=1h"), late);
+    let abandoned = next(&shop.client, "queue", "&lease=1s").await;
+    assert!(ids(&held).len() == 1 && ids(&held).is_disjoint(&ids(&abandoned)));
+    let mut confirmed = BTreeSet::new();
+    while confirmed.len() < 9 {
+        let batch = next(&shop.client, "queue", "&limit=4").await;
+        for _repeat in 0..2 {
+            post(&shop.client, "queue/done", receipt(&batch)).await;
+        }
+        assert!(ids(&batch).into_iter().all(|id| confirmed.insert(id.to_owned())), "a confirmed event came again");
+    }
+    assert!(ids(&abandoned).iter().all(|id| confirmed.contains(*id)));
+    shop.node.kill();
+    shop.node = Node::start(&shop.node.data.clone()).await;
+    assert_eq!(ask(&shop.client, "POST", "sinks/queue/done", receipt(&held)).await.status, 409);
+    assert_eq!(ids(&next(&shop.client, "queue", "").await), ids(&held));
+    assert_eq!(totals(&shop.client, "queue").await[..3], [10, 9, 1]);
+}
+
+#[tokio::test]
+async fn two_commands_at_two_machines_share_the_work_and_a_directory() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client(0);
+    three_vote(&client).await;
+    cluster.bucket("orders", json!({ "kind": "lww" })).await;
+    create(&client, "queue", "pull", Value::Null).await;
+    for part in 0..6 {
+        put_many(&client, part * 200..(part + 1) * 200).await;
+    }
+    let consumers = [1, 2].map(|node| {
+        let mut command =
+            support::command(cluster.dir.path(), &["--json", "sink", "pull", "queue", "--into", "in/new"]);
+        command.envs([("RINGFORT_URL", cluster.urls()[node].as_str()), ("RINGFORT_TOKEN", cluster.token())]);
+        std::thread::spawn(|| support::ended(command))
+    });
+    let written = consumers.map(|consumer| consumer.join().unwrap().json()["events"].as_u64().unwrap());
+    let mut events = files(&cluster.dir.path().join("in/new"));
+    assert_eq!(written[0] + written[1], events.len() as u64);
+    assert_eq!(table(&events), (0..1200).map(|n| (format!("k{n}"), json!(n))).collect());
+    events.sort_by(|a, b| id(a).cmp(id(b)));
+    events.dedup();
+    let count = events.len() as u64;
+    assert_eq!(totals(&client, "queue").await, [count, count, 0, 0, 0, sum(&events)]);
+}
+
+#[tokio::test]
+async fn the_command_follows_across_a_restart_and_confirms_nothing_that_it_cannot_write() {
+    let mut shop = Shop::start().await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    let pretty =
+        support::call(&shop.client, "PUT", "/v1/kv/orders/a", &[("content-type", "application/json")], "[\n1\n]");
+    assert_eq!(pretty.await.status, 200);
+    std::fs::write(shop.dir.path().join("file"), "").unwrap();
+    shop.run("sink pull queue --into file", 74);
+    shop.run("sink pull absent --into in", 66);
+    shop.run("sink pause queue", 0);
+    assert!(shop.run("sink pull queue --into in", 75).err.contains("paused"));
+    shop.run("sink resume queue", 0);
+    let _following = Running(shop.command("sink pull queue --into in --follow").spawn().unwrap());
+    settled(&shop.client, "queue").await;
+    shop.node.kill();
+    shop.node = Node::start(&shop.node.data.clone()).await;
+    put(&shop.client, "b", json!(2)).await;
+    let events =
+        eventually("both events", async || Some(files(&shop.dir.path().join("in"))).filter(|it| it.len() >= 2)).await;
+    assert_eq!(json!(table(&events)), json!({ "a": [1], "b": 2 }));
+}
