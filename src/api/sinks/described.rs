@@ -71,7 +71,7 @@ pub(super) fn next() -> Described {
 }
 
 pub(super) fn done() -> Described {
-    let forgotten = (409, "A machine no longer knows the batch; its events come again", Content::Problem);
+    let forgotten = (409, "A machine is down or has restarted; its part of the batch comes again", Content::Problem);
     let answers = [(204, "The confirmation is on disk", Content::Nothing), forgotten];
     with_body("SinkConfirmation", json!({ "batch": "the batch of `next`" }), &answers)
 }

@@ -93,7 +93,7 @@ impl Consumer<'_> {
     async fn confirm(&mut self, batch: &str) -> Done {
         match self.request(Method::POST, "/done", &json!({ "batch": batch }).to_string()).await {
             Err((Some(StatusCode::CONFLICT), _)) => {
-                output::note("a machine forgot the last batch; its events may come again")
+                output::note("a machine lost its part of the last batch; those events come again")
             }
             other => drop(other.map_err(|(_, failure)| failure)?),
         }

@@ -132,8 +132,10 @@ impl SinkService {
             async move { (node, self.ask(node, request).await) }
         };
         join_all(leases_of(batch)?.into_iter().map(confirm)).await.into_iter().try_for_each(|(node, answer)| {
-            if answer == SinkResponse::UnknownLease {
-                let why = "a machine has forgotten this batch, as after a restart; its events come again";
+            // A consumer that repeats the request for a dead machine would never go on.
+            let is_gone = answer != SinkResponse::Done && !self.members_up().contains(&node);
+            if answer == SinkResponse::UnknownLease || is_gone {
+                let why = "a machine that held a part of this batch is down or has restarted; those events come again";
                 return Err(Reason::Conflict.because(why).into());
             }
             if answer == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) }

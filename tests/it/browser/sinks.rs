@@ -57,7 +57,7 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     receiver.answer_with(503);
     house.put("orders/4713", "application/json", "1").await;
     browser.shows("503").await;
-    browser.shot("sink-failing").await;
+
     browser.click("#removal summary").await;
     browser.click("label:text(Accept the loss of waiting and parked changes)").await;
     browser.click("#remove").await;

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Child;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::receiver::table;
-use super::{Shop, create, id, next, post, put, put_many, settled, sum, totals};
+use super::{Shop, create, id, next, post, put, put_many, settled, sum, totals, until};
 use crate::cluster::Cluster;
 use crate::support::{self, Node, eventually};
 use crate::tasks::{ask, three_vote};
@@ -64,13 +65,13 @@ async fn a_lease_ends_and_a_confirmation_survives_a_kill() {
 }
 
 #[tokio::test]
-async fn two_commands_at_two_machines_share_the_work_and_a_directory() {
+async fn two_commands_share_the_work_and_a_dead_machine_holds_up_no_consumer() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client(0);
     three_vote(&client).await;
     cluster.bucket("orders", json!({ "kind": "lww" })).await;
     create(&client, "queue", "pull", Value::Null).await;
-    for part in 0..6 {
+    for part in 0..4 {
         put_many(&client, part * 200..(part + 1) * 200).await;
     }
     let consumers = [1, 2].map(|node| {
@@ -82,11 +83,17 @@ async fn two_commands_at_two_machines_share_the_work_and_a_directory() {
     let written = consumers.map(|consumer| consumer.join().unwrap().json()["events"].as_u64().unwrap());
     let mut events = files(&cluster.dir.path().join("in/new"));
     assert_eq!(written[0] + written[1], events.len() as u64);
-    assert_eq!(table(&events), (0..1200).map(|n| (format!("k{n}"), json!(n))).collect());
+    assert_eq!(table(&events), (0..800).map(|n| (format!("k{n}"), json!(n))).collect());
     events.sort_by(|a, b| id(a).cmp(id(b)));
     events.dedup();
     let count = events.len() as u64;
     assert_eq!(totals(&client, "queue").await, [count, count, 0, 0, 0, sum(&events)]);
+    put_many(&client, 0..100).await;
+    until(&client, "queue", "the backlog", |sink| sink["waiting"] == 100).await;
+    let batch = next(&client, "queue", "").await;
+    cluster.signal(2, Signal::KILL);
+    assert_eq!(ask(&client, "POST", "sinks/queue/done", receipt(&batch)).await.status, 409);
+    assert!(ids(&next(&client, "queue", "").await).is_subset(&ids(&batch)));
 }
 
 #[tokio::test]
