@@ -134,7 +134,7 @@ async fn write(clients: &[Client], groups: u64, rate: u64, name: impl Fn(u64) ->
             }
         }
     };
-    join_all((0..6).map(|node| writer(node))).await;
+    join_all((0..6).map(writer)).await;
 }
 
 async fn is_drained(client: &Client) -> bool {
