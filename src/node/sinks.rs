@@ -66,6 +66,8 @@ pub struct SinkService {
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
     book: Mutex<Book>,
+    /// The members that were up when the book was last arranged.
+    arranged_for: Mutex<Vec<NodeId>>,
     /// Whether the book has all that the disk holds.
     is_loaded: AtomicBool,
     /// One save at a time, so that each replaces the one before.
@@ -135,7 +137,8 @@ impl SinkService {
         settings: watch::Receiver<Arc<Settings>>,
         stopping: Stopping,
     ) -> Self {
-        let (book, is_loaded, saving, leasing, errors, status, delivered, failed_requests) = Default::default();
+        let (book, arranged_for, is_loaded, saving, leasing, errors, status, delivered, failed_requests) =
+            Default::default();
         Self {
             control,
             cluster,
@@ -145,6 +148,7 @@ impl SinkService {
             settings,
             stopping,
             book,
+            arranged_for,
             is_loaded,
             saving,
             leasing,
@@ -208,8 +212,10 @@ impl SinkService {
     async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
         let mut open = 0;
         for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
-            let SinkResponse::Open(count) = answer else { return Err(not_told(node)) };
-            open += count;
+            match answer {
+                SinkResponse::Open(count, up) if up == self.members_up() => open += count,
+                _ => return Err(not_told(node)),
+            }
         }
         let why = format!(
             "sink `{name}` has not delivered {open} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
@@ -283,7 +289,7 @@ impl SinkService {
             SinkRequest::Open { feed, log } => {
                 self.learn_changes();
                 let count = self.book().count(feed, log);
-                SinkResponse::Open(count.waiting + count.parked)
+                SinkResponse::Open(count.waiting + count.parked, self.arranged_for.lock().clone())
             }
             SinkRequest::Held { log, first_hour, last_hour } => {
                 let book = self.book();

@@ -41,7 +41,8 @@ impl SinkService {
     /// Of the partitions that this node leads.
     pub(super) fn count_backlog(&self) -> Status {
         let (state, bytes_max, wall_ms) = (self.control.state(), self.bytes_max(), time::wall_ms());
-        let mut status = Status { bytes: self.book().bytes().values().sum(), bytes_max, sinks: Vec::new() };
+        let up = self.arranged_for.lock().clone();
+        let mut status = Status { bytes: self.book().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
         let free = self.disk.health().space.map_or(u64::MAX, |space| space.free.saturating_sub(self.disk.reserve()));
         let room = bytes_max.saturating_sub(status.bytes).min(free);
         for (name, sink) in &state.sections.sinks.by_name {
@@ -86,9 +87,9 @@ impl SinkService {
     fn view_of(&self, name: &str, sink: &Sink, answers: &[(NodeId, SinkResponse)], may_define: bool) -> SinkView {
         let (state, mut told, mut silent) = (self.control.state(), Vec::new(), Vec::new());
         for (node, answer) in answers {
-            if let SinkResponse::Status(status) = answer {
-                told.push(status);
-            } else {
+            let status = if let SinkResponse::Status(status) = answer { Some(status) } else { None };
+            told.extend(status);
+            if status.is_none_or(|status| !status.up.iter().eq(answers.iter().map(|(node, _)| node))) {
                 silent.extend(state.member(*node).map(|member| member.name.clone()));
             }
         }

@@ -123,6 +123,7 @@ impl SinkService {
             leads,
         );
         book.keep_leases_of(|name| view.state.sink(name).is_ok());
+        *self.arranged_for.lock() = up;
     }
 
     async fn keep_arranged(&self, started_ms: u64) {

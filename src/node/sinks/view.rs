@@ -27,7 +27,7 @@ pub struct SinkView {
     pub log_bytes_max: u64,
     /// Until that log is full, if nothing is delivered. None while no change has waited for ten seconds.
     pub hours_left: Option<u64>,
-    /// Machines that are up and did not answer. Their part of the backlog is missing.
+    /// Machines that did not answer, or disagree about who is up. Then a part of the backlog may be missing.
     pub silent: Vec<String>,
 }
 

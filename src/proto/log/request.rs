@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::change::Change;
 use super::entry::{EntryId, Segment, SinkId};
 use super::tally::Tally;
-use ringfort_base::id::BucketId;
+use ringfort_base::id::{BucketId, NodeId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SinkRequest {
@@ -52,7 +52,8 @@ pub enum SinkResponse {
     /// The node cannot tell, or could not save.
     NotNow,
     Status(Status),
-    Open(u64),
+    /// With [`Status::up`].
+    Open(u64, Vec<NodeId>),
     Held(Vec<(Segment, Tally)>),
     /// With the reasons.
     Parked(Vec<(EntryId, String)>),
@@ -70,6 +71,8 @@ pub struct Status {
     pub bytes: u64,
     pub bytes_max: u64,
     pub sinks: Vec<Backlog>,
+    /// The members that it takes to be up. Only if all agree on that does each partition have one leader.
+    pub up: Vec<NodeId>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
