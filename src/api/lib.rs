@@ -28,6 +28,7 @@ pub mod routes;
 pub mod routing;
 mod schema;
 pub mod shared;
+mod site;
 pub mod sources;
 pub mod status;
 pub mod tasks;

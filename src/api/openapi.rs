@@ -151,6 +151,7 @@ fn need_in_words(need: Need) -> String {
         Need::Nothing => "no token".to_owned(),
         Need::SignedIn => "a user who is signed in".to_owned(),
         Need::Owner => "the control socket on the node's own machine".to_owned(),
+        Need::Site => "the secret of a second site's link or invite".to_owned(),
         Need::Metrics => format!("{scopes}; nothing on a loopback address"),
         Need::AnyValues => format!("{scopes}; in a batch, for each operation the one it needs"),
         Need::ReadValues

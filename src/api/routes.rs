@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::changes;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::site;
 use crate::topics;
 use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
@@ -44,6 +45,7 @@ static FILES: &[&Routes] = &[
     &route_table::ROUTES,
     &shared::ROUTES,
     &sources::ROUTES,
+    &site::ROUTES,
     &status::ROUTES,
     &tasks::ROUTES,
     &timeline::ROUTES,

@@ -1,6 +1,7 @@
 //! Runs every command but `run`, which starts a node.
 
 use crate::documents;
+use crate::site;
 use crate::watch;
 use crate::{cache, presence};
 use ringfort_base::exit::Exit;
@@ -62,6 +63,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Drain(options) => cluster::drain(&client()?, options, as_json).await,
         Command::Undrain(options) => cluster::undrain(&client()?, options, as_json).await,
         Command::Plan(command) => plan::plan(&client()?, command, as_json).await,
+        Command::Site(command) => site::site(&client()?, command, as_json).await,
         Command::Recover(command) => recover::recover(command, as_json).await,
         Command::Rescue(options) => rescue::rescue(options, as_json).await,
         Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,

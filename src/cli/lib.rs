@@ -40,6 +40,7 @@ pub mod recover;
 pub mod rescue;
 pub mod secret;
 pub mod shared;
+pub mod site;
 pub mod sources;
 pub mod status;
 pub mod tasks;
@@ -142,7 +143,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Presence and cache", &["presence", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
-    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update"]),
+    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
 ];
 
@@ -237,6 +238,9 @@ pub enum Command {
     /// Look at what would be copied, and start it
     #[command(subcommand)]
     Plan(plan::PlanCommand),
+    /// Share buckets with a second cluster
+    #[command(subcommand)]
+    Site(site::SiteCommand),
     /// Continue after most machines are lost for ever
     #[command(subcommand)]
     Recover(recover::RecoverCommand),

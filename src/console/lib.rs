@@ -35,6 +35,7 @@ pub mod rescue;
 pub mod ring;
 pub mod settings;
 pub mod show;
+pub mod site;
 pub mod sources;
 pub mod support;
 pub mod tasks;
@@ -148,6 +149,12 @@ static ROUTES: &[Route] = &[
         post(sources::act)
     }),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
+    Route::new("GET", site::PATH, Need::Observe, "The second site", || get(site::show)),
+    Route::new("POST", "/site/invite", Need::Operate, "Make the line for it; it is shown once", || post(site::invite)),
+    Route::new("POST", "/site/link", Need::Operate, "Link to the site that invites", || post(site::link)),
+    Route::new("POST", "/site/compare", Need::ReadData, "Compare the sites", || post(site::compare)),
+    Route::new("POST", "/site/copy", Need::Operate, "Send all linked keys again", || post(site::copy)),
+    Route::new("POST", "/site/remove", Need::Operate, "Remove the link", || post(site::remove)),
     Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),
     Route::new("POST", tasks::ACTION, Need::Operate, "Run a task now, pause or resume it", || post(tasks::act)),
     Route::new("GET", page::LIVE_PATH, Need::Observe, "Events that keep an open page live", || get(live::stream)),

@@ -62,6 +62,7 @@ enum View {
     Timeline(timeline::Choice),
     /// `/activity`: what it asks for.
     Activity(activity::Search),
+    Site,
     /// `/tasks`, or one task; with its buttons where whoever looks may press them.
     Tasks(Option<String>, bool),
     /// `/sources`, or one source.
@@ -85,6 +86,7 @@ impl View {
             Some("sources") => {
                 (Self::Sources(named.text("id")?.map(str::to_owned), sources::Rights::of(visitor)), &["view", "id"])
             }
+            Some("site") => (Self::Site, &["view"]),
             Some("runtime") => (Self::Runtime(named.number("node")?), &["view", "node"]),
             Some("inside") => (Self::Within(named.number("node")?.unwrap_or_default()), &["view", "node"]),
             Some("logs") => return Self::of_logs(uri),
@@ -95,7 +97,7 @@ impl View {
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {
                 let detail = "`view` is not one of: overview, members, member, ring, convergence, updates, runtime, inside, \
-                     logs, timeline, crashes, activity, tasks, sources";
+                     logs, timeline, crashes, activity, site, tasks, sources";
                 return Err(Refused(Problem::bad_request("bad_parameter", detail)));
             }
         };
@@ -117,6 +119,9 @@ impl View {
     async fn ask(&self, node: &Node) -> Option<(&'static str, Arc<str>)> {
         if let Self::Overview(range) = self {
             return Some(("overview", overview::live(node, *range).await.render().ok()?.into()));
+        }
+        if matches!(self, Self::Site) {
+            return Some(("site", Box::pin(crate::site::live(node)).await?.into()));
         }
         if let Self::Tasks(name, may) = self {
             return Some(("tasks", Box::pin(tasks::live(node, name.as_deref(), *may)).await?.into()));
@@ -151,6 +156,7 @@ impl View {
             | Self::Activity(_)
             | Self::Tasks(..)
             | Self::Sources(..)
+            | Self::Site
             | Self::Logs(_)
             | Self::Timeline(_)
             | Self::Crashes(_) => return None,

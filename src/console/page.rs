@@ -147,7 +147,7 @@ const MENU: [Entry; 6] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 23] = [
+const TABS: [Entry; 24] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -156,6 +156,7 @@ const TABS: [Entry; 23] = [
     entry(Section::Data, "Presence", "/presence", Need::ReadData),
     entry(Section::Data, "Documents", "/documents", Need::ReadData),
     entry(Section::Data, "Routes", "/routes", Need::ReadData),
+    entry(Section::Data, "Second site", "/site", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Activity, "Tasks", "/tasks", Need::Observe),
     entry(Section::Activity, "Timeline", "/timeline", Need::Observe),

@@ -215,6 +215,10 @@ enum Entrance {
 /// Lets a caller in who may. Probes need no place: a node that is busy is not dead.
 async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entrance, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
+    if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site().admits(secret)) {
+        request.extensions_mut().insert(Caller::anonymous(peer.and_then(Peer::ip)));
+        return Ok(Entrance::Counted);
+    }
     let on_loopback = peer.is_some_and(Peer::is_loopback);
     let need = if route.need == Need::Metrics && on_loopback { Need::Nothing } else { route.need };
     let caller = identify(node, request, peer, need)?;
@@ -339,7 +343,9 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
     Ok(())
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+/// The secret in the one `Authorization` header.
+#[must_use]
+pub fn bearer(headers: &HeaderMap) -> Option<&str> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     let value = values.next()?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;

@@ -1,6 +1,8 @@
 //! A node's HTTP request to another server. Whoever defines one must not reach what only this machine reaches: so a call goes to
 //! loopback or to a host that the configuration names, and follows no redirect.
 
+pub mod session;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,6 +79,18 @@ impl Endpoint {
     /// # Errors
     /// For people. The program got no request.
     pub async fn connect(&self, authorities: Vec<CertificateDer<'static>>) -> Result<Box<dyn Stream>, String> {
+        self.connect_to(&self.host, authorities).await
+    }
+
+    /// The same to a server whose certificate has this name.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub async fn connect_to(
+        &self,
+        name: &str,
+        authorities: Vec<CertificateDer<'static>>,
+    ) -> Result<Box<dyn Stream>, String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", self.host, self.port);
         let mut addresses = resolve::resolve(&self.host, self.port).await.map_err(|error| error.to_string())?;
         addresses.retain(|address| self.may_lead_to(address));
@@ -85,6 +99,8 @@ impl Endpoint {
         }
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await;
         let stream = stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
+        // On a long line, the end of a request must not wait for an acknowledgement.
+        stream.set_nodelay(true).map_err(|error| failed(&error))?;
         if !self.is_tls {
             return Ok(Box::new(stream));
         }
@@ -93,7 +109,7 @@ impl Endpoint {
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let config = config.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
         let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth()));
-        let name = ServerName::try_from(self.host.clone()).map_err(|error| failed(&error))?;
+        let name = ServerName::try_from(name.to_owned()).map_err(|error| failed(&error))?;
         let stream = timeout(CONNECT_TIMEOUT, connector.connect(name, stream)).await;
         Ok(Box::new(stream.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?))
     }

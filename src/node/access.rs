@@ -102,6 +102,7 @@ impl Caller {
         }
         let has = if self.scopes.is_empty() { "none".to_owned() } else { scope::in_words(&self.scopes) };
         Err(NodeError::Forbidden(match (need.scopes(), self.via) {
+            ([], _) if need == Need::Site => "only the second site may, with the secret of its link".to_owned(),
             ([], _) => "only the node's owner may, on its own machine, through the control socket".to_owned(),
             (needed, Via::Session) => {
                 format!("this needs the scope {}; you have {has}; an admin can change that", scope::one_of(needed))

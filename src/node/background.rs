@@ -5,6 +5,7 @@ use crate::documents::DocumentService;
 use crate::kv::backup::Backups;
 use crate::presence::Presence;
 use crate::sinks::SinkService;
+use crate::site::SiteService;
 use crate::tasks::TaskService;
 use crate::{Node, worker};
 
@@ -26,6 +27,7 @@ pub fn keep_all(node: &Node) {
     kept("documents", node.documents(), DocumentService::run);
     kept("presence", node.presence(), Presence::run);
     kept("sinks", node.sinks(), SinkService::run);
+    kept("site", node.site(), SiteService::run);
     kept("mail", node, Node::keep_mail);
     kept("snmp", node, Node::keep_snmp);
 }

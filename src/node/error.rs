@@ -146,6 +146,9 @@ pub enum NodeError {
     /// Another node does not say what it was asked.
     #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
     NotTold { node: NodeId, why: &'static str },
+    /// The second site refused, or was not reached.
+    #[error("{0}")]
+    OtherSite(String),
     /// An import or export cannot be done as asked.
     #[error("{0}")]
     Unsuitable(String),

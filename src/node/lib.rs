@@ -45,6 +45,7 @@ use crate::kv::import::Imports;
 use crate::presence::Presence;
 use crate::settings::{ReloadRequest, Settings};
 use crate::sinks::SinkService;
+use crate::site::SiteService;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -75,6 +76,7 @@ pub mod open;
 pub mod presence;
 pub mod settings;
 pub mod sinks;
+pub mod site;
 pub mod sources;
 mod stopping;
 pub mod tasks;
@@ -107,6 +109,7 @@ struct Inner {
     keys: Keys,
     imports: Imports,
     sources: Arc<Sources>,
+    site: Arc<SiteService>,
     sinks: Arc<SinkService>,
     tasks: Arc<TaskService>,
     documents: Arc<DocumentService>,
@@ -233,6 +236,11 @@ impl Node {
     #[must_use]
     pub fn sinks(&self) -> &Arc<SinkService> {
         &self.0.sinks
+    }
+
+    #[must_use]
+    pub fn site(&self) -> &Arc<SiteService> {
+        &self.0.site
     }
 
     #[must_use]

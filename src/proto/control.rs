@@ -24,6 +24,7 @@ use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
 use crate::log::sink::SinkCommand;
+use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
 use crate::tasks::TaskError;
 use crate::tasks::state::{TaskCommand, Tasks};
@@ -47,6 +48,7 @@ pub mod rejection;
 pub mod restore;
 pub mod secret;
 mod sinks;
+mod site;
 mod sources;
 pub mod stored;
 mod tasks;
@@ -293,6 +295,7 @@ pub enum Command {
         bucket: String,
     },
     Sink(SinkCommand),
+    Site(SiteCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -481,6 +484,7 @@ impl State {
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseLevel(format) => self.raise_level(format),
             Command::Document(command) => self.apply_to_documents(command),
+            Command::Site(command) => self.apply_to_site(command),
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::StartPresence { bucket } => self.start_presence(bucket),

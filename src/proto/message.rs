@@ -19,6 +19,7 @@ use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
 use crate::log::request::{SinkRequest, SinkResponse};
+use crate::site::exchange::News;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
 use ringfort_base::codec;
@@ -432,6 +433,8 @@ pub enum Notice {
         /// Why, for people.
         reason: String,
     },
+    /// About the link to a second site. Needs format level 1.
+    Site(Box<News>),
 }
 
 macro_rules! travels {

@@ -304,7 +304,7 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
             assert_ne!(status, 401, "{named}");
         }
         let reply = knock(&admin, route).await;
-        let owners = route.need == Need::Owner;
+        let owners = matches!(route.need, Need::Owner | Need::Site);
         assert!((reply.status == 403) == owners && ![401, 405].contains(&reply.status), "{named}: {}", reply.status);
         if reply.status >= 400 && !owners {
             assert_ne!(reply.problem().1, "no_such_path", "{named}");

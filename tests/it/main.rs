@@ -71,6 +71,7 @@ mod root;
 mod routes;
 mod secrets;
 mod sign_in;
+mod site;
 mod sources;
 mod styles;
 mod supervised;

@@ -81,7 +81,7 @@ fn opens(need: Need) -> Vec<Scope> {
         Need::Admin => vec![Admin],
         Need::ReadRoutes => vec![Scope::Routes, DataRead, Data, Admin],
         Need::Routes => vec![Scope::Routes, Admin],
-        Need::Owner => vec![],
+        Need::Owner | Need::Site => vec![],
     }
 }
 
@@ -429,6 +429,11 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/members/{id}/remove", "POST", "/v1/members/{id}/remove"),
     ("/members/{id}/replace", "POST", "/v1/members/{id}/replace"),
     ("/members/{id}/invite", "POST", "/v1/invites"),
+    ("/site/invite", "POST", "/v1/site/invite"),
+    ("/site/link", "POST", "/v1/site/link"),
+    ("/site/compare", "POST", "/v1/site/compare"),
+    ("/site/copy", "POST", "/v1/site/copy"),
+    ("/site/remove", "DELETE", "/v1/site"),
     ("/ring/stage", "POST", "/v1/plan"),
     ("/ring/commit", "POST", "/v1/plan/commit"),
     ("/ring/clear", "DELETE", "/v1/plan"),

@@ -36,6 +36,7 @@ fn goes_without(caller: &Caller, need: Need) -> bool {
             | Need::Observe
             | Need::Metrics
             | Need::SignedIn
+            | Need::Site
             | Need::Owner => true,
         }
 }

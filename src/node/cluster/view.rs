@@ -209,6 +209,7 @@ impl Node {
             Ok(Notice::TheyAreHere { nodes }) => {
                 nodes.into_iter().take(PEERS_MAX).for_each(|(node, addresses)| self.look_for(node, addresses));
             }
+            Ok(Notice::Site(news)) => self.site().hear(*news),
             Ok(Notice::YouHad(remembered)) => self.hear_loss(from, remembered),
             Ok(Notice::LastWords { reason }) => self.hear_last_words(from, reason),
             Err(error) => tracing::debug!(%from, %error, "a word of another node is not understood"),

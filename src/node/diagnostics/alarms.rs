@@ -195,6 +195,7 @@ impl Node {
         }
         found.extend(self.findings_of_the_cluster());
         found.extend(self.sources().finding());
+        found.extend(self.site().findings());
         found.extend(self.sinks().findings());
         found
     }

@@ -225,6 +225,7 @@ impl Node {
         gauges.extend(self.sources().gauges());
         gauges.extend(self.sinks().gauges());
         gauges.extend(self.watches().gauges());
+        gauges.extend(self.site().gauges());
         gauges.extend(self.cache().gauges());
         gauges.extend(self.presence().gauges());
         self.0.telemetry.prometheus(&gauges)

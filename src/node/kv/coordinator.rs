@@ -12,6 +12,7 @@ use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, Failure};
 
+pub(crate) mod absorb;
 pub(crate) mod answered;
 mod batch;
 pub(crate) mod batcher;

@@ -78,7 +78,6 @@ impl Keys {
     }
 
     /// The same for all sinks of a bucket, if it has any.
-    #[expect(dead_code, reason = "for the second site")]
     pub(crate) async fn log_entry(&self, view: &View, bucket: BucketId, change: Change) -> Result<(), NodeError> {
         let Some(to) = view.log_of(bucket) else { return Ok(()) };
         self.check_log_room(to.0)?;

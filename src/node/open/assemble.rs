@@ -23,6 +23,7 @@ use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
 use crate::sinks::SinkService;
+use crate::site::SiteService;
 use crate::sources::Sources;
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -113,6 +114,17 @@ pub(super) fn assemble(
         stopping.clone(),
     ));
     Ok(Node(Arc::new(Inner {
+        site: Arc::new(SiteService::new(
+            control.clone(),
+            cluster.clone(),
+            keys.clone(),
+            sinks.clone(),
+            store.clone(),
+            disk.clone(),
+            permits.clone(),
+            settings.subscribe(),
+            stopping.clone(),
+        )),
         cache: Cache::new(control.clone(), cluster.clone(), keys.clone()),
         presence: Arc::new(Presence::new(
             control.clone(),

@@ -141,7 +141,6 @@ impl SinkService {
     }
 
     /// Lets the events of a batch come again at once.
-    #[expect(dead_code, reason = "for the second site")]
     pub(crate) async fn release(&self, name: &str, batch: &str) -> Result<(), NodeError> {
         let release = |(node, lease)| self.ask(node, SinkRequest::Release { sink: name.to_owned(), lease });
         join_all(leases_of(batch)?.into_iter().map(release)).await;
@@ -205,7 +204,6 @@ impl SinkService {
 
     /// The keys that have an entry on this node which the second site has not got. None if they are too many or not known
     /// yet. Blocks.
-    #[expect(dead_code, reason = "for the second site")]
     pub(crate) fn waiting_keys(&self, bucket: &str, partition: PartitionId) -> Option<BTreeSet<Vec<u8>>> {
         let state = self.control.state();
         let mut feeds = state.sink(SITE).into_iter().flat_map(|sink| feeds_of(&state, sink));

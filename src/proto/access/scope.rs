@@ -118,6 +118,8 @@ pub enum Need {
     SignedIn,
     /// The node's owner, through the control socket only.
     Owner,
+    /// The second site, by the secret of its link or invite.
+    Site,
 }
 
 impl Need {
@@ -137,7 +139,7 @@ impl Need {
             Self::Operate => &[Operate, Admin],
             Self::Admin => &[Admin],
             Self::Nothing | Self::SignedIn => &Scope::ALL,
-            Self::Owner => &[],
+            Self::Owner | Self::Site => &[],
         }
     }
 

@@ -61,6 +61,7 @@ impl Command {
             Self::Task(command) => command.in_words(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
+            Self::Site(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
             Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
@@ -87,6 +88,7 @@ impl Command {
             | Self::SetScopes { .. }
             | Self::SetPassword { .. }
             | Self::NoteAccess
+            | Self::Site(_)
             | Self::Recovered { .. } => true,
             Self::Ordered { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),

@@ -81,6 +81,7 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
+        self.check_not_linked(&name)?;
         self.check_no_source_fills(&name)?;
         self.release_from_sinks(&name)?;
         match self.buckets.remove(&name) {

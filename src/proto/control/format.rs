@@ -62,7 +62,7 @@ impl Command {
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) => Level::ONE,
-            Self::StartPresence { .. } => Level::ONE,
+            Self::StartPresence { .. } | Self::Site(_) => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }
             | Self::AddFirstUser { user: User { scopes, .. }, .. }

@@ -83,6 +83,9 @@ impl State {
 
     fn check_target(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
         let (bucket, is_mirror) = (&definition.bucket, definition.mode == Mode::Mirror);
+        if is_mirror {
+            self.check_not_received(bucket)?;
+        }
         let mut others = self.sources_of(bucket).filter(|(other, _)| *other != name);
         if let Some((other, _)) = others.find(|(_, mode)| is_mirror || *mode == Mode::Mirror) {
             let why = format!("source `{other}` writes bucket `{bucket}`, and a mirror needs a bucket of its own");

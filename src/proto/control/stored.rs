@@ -17,6 +17,7 @@ use crate::control::format::Format;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::log::sink::AllSinks;
+use crate::site::Site;
 use crate::sources::state::Sources;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
@@ -27,6 +28,7 @@ const FORMAT: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
+const SITE: u32 = 5;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -35,17 +37,19 @@ pub struct Sections {
     pub documents: Shared<Documents>,
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
+    pub site: Shared<Site>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks } = self;
+        let Self { format, documents, sources, sinks, site } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_stdvec(sources))),
             (sinks.last_id > 0).then(|| (SINKS, postcard::to_stdvec(sinks))),
+            (**site != Site::default()).then(|| (SITE, postcard::to_stdvec(site))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -58,6 +62,7 @@ impl Sections {
                 DOCUMENTS => sections.documents = whole(bytes)?,
                 SOURCES => sections.sources = whole(bytes)?,
                 SINKS => sections.sinks = whole(bytes)?,
+                SITE => sections.site = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -410,6 +410,8 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::SiteFailing
+        | Code::SiteClockSkew
         | Code::SourceFailed
         | Code::SinkBehind
         | Code::SinkParked
@@ -487,6 +489,8 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::RequestsRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::SiteFailing
+        | Code::SiteClockSkew
         | Code::SourceFailed
         | Code::SinkBehind
         | Code::SinkParked

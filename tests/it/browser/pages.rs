@@ -64,6 +64,7 @@ const PAGES: &[(&str, &str)] = &[
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),
+    ("site", "/site"),
     ("sources", "/sources"),
     ("source", "/sources/feed"),
     ("tasks", "/tasks"),

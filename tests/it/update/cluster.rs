@@ -32,6 +32,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     let source =
         json!({ "from": site.nodes[0].url().await + "/healthz", "bucket": "feed", "every": "400d" }).to_string();
     let features = [
+        ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
         ("PUT", "/v1/documents/tariff", "{}"),
         ("PUT", "/v1/sources/feed", source.as_str()),
         ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),

@@ -199,13 +199,19 @@ impl Node {
             node.keys().wait_for_all_of_it()?;
             let (mut tombstones, mut highest) = (Vec::new(), None);
             let time = node.time_to_remove();
+            let unsent = node.site().unsent(partition);
             walk.visit(&node, &mut |place, object| {
-                if purge::may_go(&object, memory(), time) {
+                if purge::may_go(&object, memory(), time) && !unsent.contains(place) {
                     tombstones.push((place.clone(), object.fingerprint()));
                     highest = highest.max(object.top().map(|(stamp, _)| stamp));
                 }
                 if tombstones.len() < TOMBSTONES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
+            if !tombstones.is_empty() {
+                // Once more: a tombstone may have come during the walk.
+                let unsent = node.site().unsent(partition);
+                tombstones.retain(|(place, _)| !unsent.contains(place));
+            }
             Ok((tombstones, highest))
         })
         .await
@@ -252,7 +258,13 @@ impl Node {
             let agrees = |(place, print, owned): &(IndexKey, u64, bool)| node.agrees(place, *print, *owned);
             let stamps = owned.iter().filter_map(|(place, ..)| node.0.store.newest(place).ok()??.top());
             let highest = stamps.map(|(stamp, _)| stamp).max();
-            Ok((owned.iter().map(agrees).collect(), highest))
+            let agreed: Vec<bool> = owned.iter().map(agrees).collect();
+            // Afterwards, so that it has the entry of every tombstone that was seen.
+            let unsent = node.site().unsent(partition);
+            Ok((
+                owned.iter().zip(agreed).map(|((place, ..), agrees)| agrees && !unsent.contains(place)).collect(),
+                highest,
+            ))
         });
         let Ok((agreed, highest)) = looked.await else { return Response::Refused(Why::NotYet) };
         if self.agree(partition, floor, highest).await {

@@ -48,9 +48,15 @@ impl Secrets {
             .values()
             .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
         let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
+        let of_site =
+            state.site_link().and_then(|link| Some(("the secret of the second site", link.dial()?.secret.reveal())));
         Self::new(
             keys.chain(birth).chain(of_sinks),
-            password.map(|password| ("the password for the mail relay", password)).into_iter().chain(of_sources),
+            password
+                .map(|password| ("the password for the mail relay", password))
+                .into_iter()
+                .chain(of_sources)
+                .chain(of_site),
         )
     }
 
@@ -85,7 +91,7 @@ impl Secrets {
 
 /// Replaces everything that looks like a token or an invite.
 pub fn mask_tokens(text: &str) -> String {
-    mask(&mask(text, TOKEN_PREFIX), invite::PREFIX)
+    mask(&mask(&mask(text, TOKEN_PREFIX), invite::PREFIX), ringfort_proto::site::invite::PREFIX)
 }
 
 fn mask(text: &str, prefix: &str) -> String {

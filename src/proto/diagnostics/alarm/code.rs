@@ -80,6 +80,10 @@ pub enum Code {
     BackupFailed,
     /// A source cannot import its file.
     SourceFailed,
+    /// The link to the second site does not work.
+    SiteFailing,
+    /// The clocks of the two sites differ.
+    SiteClockSkew,
     /// Changes have waited longer than their sink allows.
     SinkBehind,
     /// A receiver has rejected changes.
@@ -93,7 +97,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 42] = [
+pub const CODES: [Code; 44] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -131,6 +135,8 @@ pub const CODES: [Code; 42] = [
     Code::CertificateEnds,
     Code::BackupFailed,
     Code::SourceFailed,
+    Code::SiteFailing,
+    Code::SiteClockSkew,
     Code::SinkBehind,
     Code::SinkParked,
     Code::LogFull,
@@ -331,6 +337,10 @@ impl Code {
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
             Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
+            Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),
+            Self::SiteClockSkew => {
+                warning(43, "site_clock_skew", "has another time than its second site").patience_ms(0, 15_000)
+            }
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
             // Counted now and then: a storm is over when there was none for a minute.

@@ -1,0 +1,167 @@
+//! `ringfort site`.
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::Client;
+use crate::output::{self, Done, Failure};
+use crate::tasks::{read, text};
+use ringfort_base::exit::Exit;
+use ringfort_node::site::view::{Backlog, Comparison, Invited, SiteView};
+
+const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
+
+#[derive(Subcommand, Debug)]
+pub enum SiteCommand {
+    /// Print the command that links another cluster to this one
+    Invite(InviteArguments),
+    /// Link this cluster to the one that made the invite
+    Link(LinkArguments),
+    /// Show the link, with its backlog and last error
+    Show,
+    /// Say whether both sites hold the same values; exit status 3 if not
+    Compare,
+    /// Send all keys of the linked buckets again
+    Copy,
+    /// Remove the link and an open invite from this site; the buckets stay
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Remove it although changes still wait
+        #[arg(long)]
+        accept_loss: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct InviteArguments {
+    /// A bucket to link; repeat it, or separate names with commas
+    #[arg(long, value_delimiter = ',')]
+    bucket: Vec<String>,
+    /// What this cluster does with changes [default: both]
+    #[arg(long, value_parser = DIRECTIONS)]
+    direction: Option<String>,
+    /// Where the other site reaches this one; may be repeated [default: all machines]
+    #[arg(long, value_name = "URL")]
+    address: Vec<String>,
+    /// How long the invite works [default: 1h]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<String>,
+    /// How long a change may wait, or the link may fail, before an alarm [default: 5m]
+    #[arg(long, value_name = "DURATION")]
+    behind: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct LinkArguments {
+    /// The last word of the line that `ringfort site invite` printed
+    invite: String,
+    /// The buckets of the invite
+    #[arg(long, value_delimiter = ',', required = true)]
+    bucket: Vec<String>,
+    /// What this cluster does with changes, as the invite says
+    #[arg(long, value_parser = DIRECTIONS)]
+    direction: String,
+    /// Where this site reaches the other; may be repeated [default: as in the invite]
+    #[arg(long, value_name = "URL")]
+    address: Vec<String>,
+    /// Link a bucket although both sites have values in it
+    #[arg(long)]
+    merge: bool,
+}
+
+/// Runs `ringfort site`.
+///
+/// # Errors
+/// Of the node or the way to it, or the sites differ.
+pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done {
+    let answer = match command {
+        SiteCommand::Invite(InviteArguments { bucket, direction, address, ttl, behind }) => {
+            let asked = json!({ "buckets": bucket, "direction": direction, "addresses": address, "ttl": ttl, "behind": behind });
+            client.tell(Method::POST, "/v1/site/invite", &asked).await?
+        }
+        SiteCommand::Link(LinkArguments { invite, bucket, direction, address, merge }) => {
+            let asked = json!({ "invite": invite, "buckets": bucket, "direction": direction, "addresses": address, "merge": merge });
+            client.tell(Method::POST, "/v1/site/link", &asked).await?
+        }
+        SiteCommand::Show => client.ask(Method::GET, "/v1/site").await?,
+        SiteCommand::Compare => client.ask(Method::POST, "/v1/site/compare").await?,
+        SiteCommand::Copy => client.ask(Method::POST, "/v1/site/copy").await?,
+        SiteCommand::Rm { accept_loss } => {
+            client.ask(Method::DELETE, &format!("/v1/site?accept_loss={accept_loss}")).await?;
+            output::note(
+                "the link and any invite are removed here; if the other site has the link, remove it there too",
+            );
+            return Ok(());
+        }
+    };
+    match command {
+        _ if as_json => output::json(&answer),
+        SiteCommand::Invite(_) => {
+            let Invited { line, expires } = read(Some(&answer))?;
+            output::note(format_args!(
+                "Run this on the other cluster. It works once, until {expires}. Keep it secret."
+            ));
+            output::line(line);
+        }
+        SiteCommand::Compare => print_comparison(read(Some(&answer))?),
+        SiteCommand::Link(_) | SiteCommand::Show | SiteCommand::Copy | SiteCommand::Rm { .. } => {
+            print_site(read(Some(&answer))?)
+        }
+    }
+    if answer.get("equal") == Some(&Value::Bool(false)) {
+        return Err(Failure::new(
+            Exit::CheckFailed,
+            "the sites differ; `ringfort site show` says whether changes still wait",
+        ));
+    }
+    Ok(())
+}
+
+fn print_comparison(comparison: Comparison) {
+    let mut rows = vec![["BUCKET", "HERE", "THERE", "RESULT"].map(str::to_owned).to_vec()];
+    let mut keys = vec![["BUCKET", "KEY", "DIFFERENCE"].map(str::to_owned).to_vec()];
+    for it in comparison.buckets {
+        keys.extend(it.examples.into_iter().map(|example| vec![it.bucket.clone(), example.key, example.how]));
+        let result = if it.differing == 0 { "equal".to_owned() } else { format!("{} differing", it.differing) };
+        rows.push(vec![it.bucket, it.keys_here.to_string(), it.keys_there.to_string(), result]);
+    }
+    output::table(&rows);
+    if !comparison.equal {
+        output::line("");
+        output::table(&keys);
+    }
+}
+
+fn print_site(site: SiteView) {
+    let backlog =
+        |it: Backlog| format!("{} waiting{}", it.waiting, text(it.oldest.map(|at| format!(", the oldest since {at}"))));
+    let mut lines = Vec::new();
+    if let Some(link) = site.link {
+        let calls = if link.addresses.is_empty() {
+            "nobody; the other site calls".to_owned()
+        } else {
+            link.addresses.join(" ")
+        };
+        let at = text(link.last_error_at.map(|at| format!("{at} ")));
+        lines.extend([
+            ("other site", link.cluster),
+            ("calls", calls),
+            ("buckets", link.buckets.join(" ")),
+            ("direction", link.direction.name().to_owned()),
+            ("state", link.state),
+            ("outgoing", text(link.outgoing.map(backlog))),
+            ("incoming", text(link.incoming.map(backlog))),
+            ("parked", text((link.parked > 0).then_some(link.parked))),
+            ("last contact", text(link.last_contact)),
+            ("last error", text(link.last_error.map(|error| at + &error))),
+            ("clock skew", text((link.clock_skew_ms >= 1000).then(|| format!("{} s", link.clock_skew_ms / 1000)))),
+        ]);
+    }
+    lines.extend(site.invite.map(|it| ("invite", format!("for {}, open until {}", it.buckets.join(" "), it.expires))));
+    lines.retain(|(_, value)| !value.is_empty());
+    if lines.is_empty() {
+        output::note("this cluster has no second site; `ringfort site invite` begins a link");
+    }
+    output::table(&lines.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect::<Vec<_>>());
+}

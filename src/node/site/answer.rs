@@ -1,0 +1,145 @@
+//! Answers the calls of the other site. Any node can, and keeps nothing between two calls.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{SiteService, invalid};
+use crate::access::Caller;
+use crate::error::NodeError;
+use ringfort_base::id::ClusterId;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
+use ringfort_proto::site::{Invite, Link, Role, SiteCommand, Terms, invite};
+
+const LEASE_MS_MAX: u64 = 3_600_000;
+
+/// What a secret opens.
+enum Admitted {
+    Invited(Invite),
+    Linked(Link),
+}
+
+fn forbidden(why: &str) -> NodeError {
+    NodeError::Forbidden(why.to_owned())
+}
+
+impl SiteService {
+    fn admitted(&self, secret: &str) -> Option<Admitted> {
+        self.control.check_membership().ok()?;
+        let (state, hash) = (self.control.state(), invite::hash(secret));
+        let site = &state.sections.site;
+        let invite = site.invite.as_ref().filter(|open| open.hash == hash && self.cluster.time_ms() < open.expires_ms);
+        let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
+        link.cloned().map(Admitted::Linked).or_else(|| invite.cloned().map(Admitted::Invited))
+    }
+
+    /// Whether this is the secret of the link or of an open invite.
+    #[must_use]
+    pub fn admits(&self, secret: &str) -> bool {
+        self.admitted(secret).is_some()
+    }
+
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn answer(&self, secret: &str, from: Option<IpAddr>, message: &[u8]) -> Result<Vec<u8>, NodeError> {
+        let admitted = self.admitted(secret).ok_or_else(|| forbidden("the link or the invite has ended"))?;
+        let Frame { cluster, body: call, .. } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
+        self.control.state().check_other_site(cluster)?;
+        let reply = match (admitted, call) {
+            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
+                Reply::Offer { stock: self.stock(&terms).await?, terms }
+            }
+            (Admitted::Invited(invite), Call::Accept { hash, theirs, is_new }) => {
+                let link = self.answering(cluster, invite.terms, hash);
+                self.accept(link, theirs, Some(invite.hash), is_new, from).await?
+            }
+            (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
+            // The caller repeats a `link` that did not reach its end.
+            (Admitted::Linked(link), Call::Accept { theirs, is_new, .. }) => {
+                self.accept(link, theirs, None, is_new, from).await?
+            }
+            (Admitted::Linked(link), call) => self.answer_linked(&link, call).await?,
+        };
+        Ok(self.frame(reply).encode())
+    }
+
+    fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
+        Link { other, terms, role: Role::Answers(hash), since_ms: self.cluster.time_ms() }
+    }
+
+    async fn accept(
+        &self,
+        link: Link,
+        theirs: BTreeMap<String, Definition>,
+        invite: Option<[u8; 32]>,
+        is_new_there: bool,
+        from: Option<IpAddr>,
+    ) -> Result<Reply, NodeError> {
+        if invite.is_none() {
+            // This node may not know yet that the link was removed.
+            self.control.group.catch_up().await?;
+            if self.control.state().site_link() != Some(&link) {
+                return Err(forbidden("the link has ended"));
+            }
+        }
+        let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
+        let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
+        self.control.order(&caller, Command::Site(command)).await.map(|_| Reply::Done)
+    }
+
+    async fn answer_linked(&self, link: &Link, call: Call) -> Result<Reply, NodeError> {
+        let (terms, direction) = (&link.terms, link.terms.direction);
+        Ok(match call {
+            Call::Beat(mut theirs) => {
+                let error = theirs.error.take();
+                self.spread(News::Contact { theirs: Some(theirs), error });
+                Reply::Beat {
+                    report: self.report(terms).await,
+                    wall_ms: self.cluster.time_ms(),
+                    wish: self.open_wish(),
+                }
+            }
+            Call::Deliver(delivery) if direction.receives() => {
+                let again = match delivery {
+                    Some((floors, parcel)) => self.unpack(terms, &floors, parcel).await?,
+                    None => Vec::new(),
+                };
+                Reply::Delivered { floors: self.floors(), again }
+            }
+            Call::Fetch { done, lease_ms } if direction.sends() => {
+                if let Some(batch) = done {
+                    self.confirm(&batch).await?;
+                }
+                let Some((batch, wanted)) =
+                    self.next_batch(Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX))).await?
+                else {
+                    return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
+                };
+                let (parcel, rest) = self.pack(terms, wanted).await?;
+                Reply::Parcel { batch: Some(batch), parcel, rest }
+            }
+            Call::Read(wanted) if direction.sends() => {
+                let (parcel, rest) = self.pack(terms, wanted).await?;
+                Reply::Parcel { batch: None, parcel, rest }
+            }
+            Call::Compare { bucket, after, until, sum, now_ms } if terms.buckets.contains(&bucket) => {
+                Reply::Page(Some(self.page(&bucket, &after, until, now_ms).await?).filter(|page| page.sum() != sum))
+            }
+            Call::Grant(granted) => {
+                self.spread(News::Granted(granted));
+                Reply::Done
+            }
+            Call::Offer
+            | Call::Accept { .. }
+            | Call::Deliver(_)
+            | Call::Fetch { .. }
+            | Call::Read(_)
+            | Call::Compare { .. } => {
+                return Err(forbidden("the link does not cover this direction or bucket"));
+            }
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! One connection to any machine of the other site. After a failure it tries the next machine.
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use serde_json::Value;
+
+use super::{SiteService, failed};
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_base::id::ClusterId;
+use ringfort_net::call::Endpoint;
+use ringfort_net::call::session::Session;
+use ringfort_net::roots;
+use ringfort_proto::site::Dial;
+use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
+
+const ADDRESSES_MAX: usize = 16;
+const ADDRESS_BYTES_MAX: usize = 300;
+/// Of a text from the other site.
+pub(super) const TEXT_CHARS_MAX: usize = 600;
+/// Every certificate that a cluster issues to its machines has this name. A check against it needs no name for a NAT.
+const OWN_NAME: &str = "localhost";
+
+pub(super) struct Line<'s> {
+    site: &'s SiteService,
+    other: ClusterId,
+    dial: Dial,
+    /// The address to try first.
+    next: usize,
+    session: Option<Session>,
+    /// The last call was answered 401.
+    pub(super) is_unknown_there: bool,
+}
+
+/// `HOST:PORT` of an address, as `may_call` lists it.
+fn host_and_port(address: &str) -> Option<&str> {
+    let rest = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://"))?;
+    let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    (has_port && !rest.contains(['/', '?', '#'])).then_some(rest)
+}
+
+/// Checks the form of addresses, and removes a slash at their end.
+pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
+    if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
+        return Err(format!("give 1 to {ADDRESSES_MAX}"));
+    }
+    let check = |address: &String| {
+        let address = address.trim().trim_end_matches('/');
+        // Plain HTTP passes only where it needs no entry in `may_call`, which is on this machine.
+        let allowed =
+            host_and_port(address).map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
+        let is_good =
+            address.len() <= ADDRESS_BYTES_MAX && allowed.is_some_and(|it| Endpoint::new(address, &it).is_ok());
+        is_good.then(|| address.to_owned()).ok_or_else(|| "write each as https://host.example:7480".to_owned())
+    };
+    addresses.iter().map(check).collect()
+}
+
+/// The first of these, as many as an invite holds.
+pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
+    urls.filter(|url| checked(std::slice::from_ref(url)).is_ok()).take(ADDRESSES_MAX).collect()
+}
+
+impl<'s> Line<'s> {
+    pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
+        Self { site, other, dial: dial.clone(), next: 0, session: None, is_unknown_there: false }
+    }
+
+    pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
+        let body = Bytes::from(self.site.frame(call).encode());
+        self.is_unknown_there = false;
+        // A connection that has rested may be closed without this side knowing.
+        let is_reused = self.session.is_some();
+        let mut reply = self.post(body.clone()).await;
+        if is_reused && reply.is_err() {
+            reply = self.post(body).await;
+        }
+        reply.map_err(failed)
+    }
+
+    async fn post(&mut self, body: Bytes) -> Result<Reply, String> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => self.connect().await?,
+        };
+        let (status, answer) = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX).await?;
+        self.is_unknown_there = status == 401;
+        if self.is_unknown_there {
+            return Err("the other site does not know this link; run `ringfort site rm` here, or link again".to_owned());
+        }
+        if !status.is_success() {
+            let problem: Value = serde_json::from_slice(&answer).unwrap_or_default();
+            let detail = problem.get("detail").and_then(Value::as_str).unwrap_or(status.as_str());
+            return Err(format!("the other site answers: {}", detail.chars().take(TEXT_CHARS_MAX).collect::<String>()));
+        }
+        let frame = Frame::<Reply>::decode(&answer)?;
+        if frame.cluster != self.other {
+            return Err(format!("cluster {} answers in place of site {}", frame.cluster, self.other));
+        }
+        self.session = Some(session);
+        Ok(frame.body)
+    }
+
+    async fn connect(&mut self) -> Result<Session, String> {
+        let (may_call, mut why) = (self.site.settings.borrow().may_call.clone(), None);
+        for _ in 0..self.dial.addresses.len() {
+            let address = self.dial.addresses.get(self.next % self.dial.addresses.len()).cloned().unwrap_or_default();
+            self.next = self.next.wrapping_add(1);
+            let Ok(endpoint) = Endpoint::new(&format!("{address}{PATH}"), &may_call) else { continue };
+            match Self::open(&self.dial, endpoint).await {
+                Ok(session) => return Ok(session),
+                Err(error) => why = Some(format!("the other site is not reached: {error}")),
+            }
+        }
+        Err(why.unwrap_or_else(|| {
+            let hosts: Vec<&str> = self.dial.addresses.iter().filter_map(|address| host_and_port(address)).collect();
+            let name = &self.site.cluster.who.name;
+            format!("{name} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run `ringfort config reload`")
+        }))
+    }
+
+    async fn open(dial: &Dial, endpoint: Endpoint) -> Result<Session, String> {
+        let stream = match &dial.authority {
+            Some(authority) => endpoint.connect_to(OWN_NAME, vec![CertificateDer::from(authority.0.to_vec())]).await?,
+            None if endpoint.is_tls => {
+                let loaded = worker::block("reading certificate authorities", || Ok(roots::load(None))).await;
+                endpoint.connect(loaded.map_err(|error| error.to_string())??).await?
+            }
+            None => endpoint.connect(Vec::new()).await?,
+        };
+        Session::open(endpoint, stream).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::checked;
+
+    #[test]
+    fn an_address_is_https_with_a_port_or_on_this_machine() {
+        let check = |address: &str| checked(&[address.to_owned()]).ok().map(|all| all.concat());
+        assert_eq!(check("https://a.example:7480/").as_deref(), Some("https://a.example:7480"));
+        assert!(check("http://127.0.0.1:7480").is_some() && check("https://[2001:db8::1]:443").is_some());
+        for bad in ["http://a.example:7480", "https://a.example", "https://a.example:1/x", "https://u@a.example:1", ""]
+        {
+            assert_eq!(check(bad), None, "{bad}");
+        }
+    }
+}

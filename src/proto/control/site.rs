@@ -1,0 +1,144 @@
+//! Applies the commands of the second site, and keeps other commands from breaking its buckets.
+
+use std::collections::BTreeMap;
+
+use super::rejection::Reason;
+use super::{Applied, Refused, State};
+use crate::kv::bucket::{Definition, Kind};
+use crate::kv::key;
+use crate::log::sink::{self, BUCKETS_MAX, SITE};
+use crate::site::{Link, Site, SiteCommand, Terms};
+use crate::sources::definition::Mode;
+use ringfort_base::id::ClusterId;
+
+impl State {
+    #[must_use]
+    pub fn site_link(&self) -> Option<&Link> {
+        self.sections.site.link.as_ref()
+    }
+
+    pub(super) fn apply_to_site(&mut self, command: SiteCommand) -> Result<Applied, Refused> {
+        match command {
+            SiteCommand::Invite(invite) => {
+                self.check_terms(&invite.terms)?;
+                self.sections.site.invite = Some(invite);
+                Ok(Applied::Made)
+            }
+            SiteCommand::Link { link, theirs, invite, is_new_there } => {
+                if invite.is_some() && self.sections.site.invite.as_ref().map(|open| open.hash) != invite {
+                    return Err(Reason::Conflict.because("this invite is used or replaced; make another"));
+                }
+                // On a copy, because a late step may still refuse.
+                let mut next = self.clone();
+                next.link_site(*link, theirs, is_new_there)?;
+                *self = next;
+                Ok(Applied::Made)
+            }
+            SiteCommand::Remove if *self.sections.site == Site::default() => {
+                Err(Reason::NotFound.because("this cluster has no second site and no invite for one"))
+            }
+            SiteCommand::Remove => {
+                if self.site_link().is_some_and(|link| link.terms.direction.sends()) {
+                    self.remove_sink(SITE)?;
+                }
+                *self.sections.site = Site::default();
+                Ok(Applied::Removed)
+            }
+        }
+    }
+
+    /// # Errors
+    /// This cluster is that one, or is linked to a third.
+    pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
+        if self.birth.as_ref().is_some_and(|birth| birth.cluster == other) {
+            return Err(Reason::Invalid.because("this cluster made the invite; run the line on the other cluster"));
+        }
+        match self.site_link().filter(|link| link.other != other) {
+            Some(link) => Err(Reason::Conflict.because(format!(
+                "there is a link to site {} already, and two sites are the most; if that site is gone, run `ringfort site \
+                 rm` on the one that remains",
+                link.other
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn check_terms(&self, terms: &Terms) -> Result<(), Refused> {
+        if !(1..=BUCKETS_MAX).contains(&terms.buckets.len()) {
+            return Err(Reason::Invalid.because(format!("buckets: name 1 to {BUCKETS_MAX}")));
+        }
+        for name in &terms.buckets {
+            if key::check_bucket_name(name).is_err() || super::restore::is_marker(name) {
+                return Err(Reason::Invalid.because(format!("buckets: `{}` is no bucket name", name.escape_debug())));
+            }
+        }
+        let mut mirrors = self.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
+        let mirror = mirrors.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
+        if let Some((name, source)) = mirror.filter(|_| terms.direction.receives()) {
+            let bucket = &source.definition.bucket;
+            return Err(Reason::Conflict
+                .because(format!("only source `{name}` writes bucket `{bucket}`, so its site can only send it")));
+        }
+        // Both would drop changes that wait.
+        let shrinks = |old: &Terms| old.direction != terms.direction || !old.buckets.is_subset(&terms.buckets);
+        if self.site_link().is_some_and(|link| shrinks(&link.terms)) {
+            return Err(Reason::Conflict.because(
+                "a link keeps its direction and its buckets; to change them, run `ringfort site rm` on both sites",
+            ));
+        }
+        Ok(())
+    }
+
+    fn link_site(
+        &mut self,
+        link: Link,
+        mut theirs: BTreeMap<String, Definition>,
+        is_new_there: bool,
+    ) -> Result<(), Refused> {
+        self.check_other_site(link.other)?;
+        self.check_terms(&link.terms)?;
+        for name in &link.terms.buckets {
+            match (self.buckets.get(name).map(|bucket| bucket.definition.kind), theirs.remove(name)) {
+                (None, None) => {
+                    return Err(
+                        Reason::NotFound.because(format!("neither site has a bucket `{name}`; create it on one"))
+                    );
+                }
+                (None, Some(definition)) => drop(self.put_bucket(name.clone(), definition)?),
+                (Some(kind), Some(definition)) if kind != definition.kind => {
+                    let [one, other] =
+                        [kind, definition.kind].map(|kind| if kind == Kind::Lww { "lww" } else { "siblings" });
+                    return Err(Reason::Conflict
+                        .because(format!("bucket `{name}` is of kind {one} on one site and {other} on the other")));
+                }
+                (Some(_), _) => {}
+            }
+        }
+        if link.terms.direction.sends() {
+            let definition = sink::Definition { keep_ms: 0, behind_ms: link.terms.behind_ms, ..Default::default() };
+            self.put_sink(SITE.to_owned(), &Vec::from_iter(link.terms.buckets.clone()), definition, None, false)?;
+            if is_new_there && self.site_link().is_some() {
+                self.apply_to_sinks(sink::SinkCommand::Copy { name: SITE.to_owned() })?;
+            }
+        }
+        *self.sections.site = Site { invite: None, link: Some(link) };
+        Ok(())
+    }
+
+    pub(super) fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
+        if self.site_link().is_some_and(|link| link.terms.buckets.contains(bucket)) {
+            let why = format!("bucket `{bucket}` is linked to the second site; run `ringfort site rm` first");
+            return Err(Reason::Conflict.because(why));
+        }
+        Ok(())
+    }
+
+    /// A mirror would undo what the other site writes.
+    pub(super) fn check_not_received(&self, bucket: &str) -> Result<(), Refused> {
+        if self.site_link().is_some_and(|link| link.terms.direction.receives()) {
+            self.check_not_linked(bucket)
+        } else {
+            Ok(())
+        }
+    }
+}

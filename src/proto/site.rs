@@ -1,0 +1,161 @@
+//! A second site is another cluster that shares chosen buckets with this one. This file has the link as the control state
+//! keeps it. [`invite`] is the line that makes a link, and [`exchange`] is what the sites say to each other.
+
+pub mod exchange;
+pub mod invite;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::secret::Secret;
+use crate::kv::bucket::Definition;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::ClusterId;
+
+/// Which way changes go, as one site sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Direction {
+    #[default]
+    Both,
+    Send,
+    Receive,
+}
+
+impl Direction {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Both => "both",
+            Self::Send => "send",
+            Self::Receive => "receive",
+        }
+    }
+
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Both, Self::Send, Self::Receive].into_iter().find(|direction| direction.name() == name)
+    }
+
+    #[must_use]
+    pub fn sends(self) -> bool {
+        self != Self::Receive
+    }
+
+    #[must_use]
+    pub fn receives(self) -> bool {
+        self != Self::Send
+    }
+
+    /// As the other site sees it.
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        match self {
+            Self::Both => Self::Both,
+            Self::Send => Self::Receive,
+            Self::Receive => Self::Send,
+        }
+    }
+}
+
+/// What a link covers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub buckets: BTreeSet<String>,
+    pub direction: Direction,
+    /// How long a change may wait, or the link may fail, before an alarm.
+    pub behind_ms: u64,
+}
+
+impl Terms {
+    #[must_use]
+    pub fn reversed(&self) -> Self {
+        Self { direction: self.direction.reversed(), ..self.clone() }
+    }
+
+    fn in_words(&self) -> String {
+        let buckets: Vec<String> = self.buckets.iter().map(|name| format!("`{name}`")).collect();
+        format!("{}, direction {}", buckets.join(", "), self.direction.name())
+    }
+}
+
+/// An invite that no cluster has used yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invite {
+    /// SHA-256 of its secret.
+    pub hash: [u8; 32],
+    pub expires_ms: u64,
+    pub terms: Terms,
+}
+
+/// How the calling site reaches the other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Dial {
+    /// URLs without a path.
+    pub addresses: Vec<String>,
+    /// The other cluster's authority in DER. None: the authorities of the system check its certificate.
+    pub authority: Option<Blob>,
+    pub secret: Secret,
+}
+
+/// Only one site opens connections, so the other needs no open port.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    Calls(Dial),
+    /// With the SHA-256 of the caller's secret.
+    Answers([u8; 32]),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    pub other: ClusterId,
+    pub terms: Terms,
+    pub role: Role,
+    pub since_ms: u64,
+}
+
+impl Link {
+    #[must_use]
+    pub fn dial(&self) -> Option<&Dial> {
+        if let Role::Calls(dial) = &self.role { Some(dial) } else { None }
+    }
+}
+
+/// The section of the control state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    pub invite: Option<Invite>,
+    pub link: Option<Link>,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SiteCommand {
+    /// Replaces an open invite.
+    Invite(Invite),
+    Link {
+        link: Box<Link>,
+        /// The other site's buckets. Those that are missing here are created.
+        theirs: BTreeMap<String, Definition>,
+        /// The hash of the invite that this uses up, on the site that made it.
+        invite: Option<[u8; 32]>,
+        /// The other site has no link yet, so it needs a copy even if this one still has a link to it.
+        is_new_there: bool,
+    },
+    /// Removes the link and an open invite.
+    Remove,
+}
+
+impl SiteCommand {
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        match self {
+            Self::Invite(invite) => format!("invites a second site for {}", invite.terms.in_words()),
+            Self::Link { link, .. } => format!("links site {} for {}", link.other, link.terms.in_words()),
+            Self::Remove => "removes the link and the invite for a second site".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! The messages between two sites, and the decisions about them.
+//!
+//! A log entry only names a key. The sender reads the key's current object, and the receiver merges it as a replica would.
+//! So order and repeats do not matter. Two rules keep a deleted value from coming back. A tombstone is not purged while its
+//! entry waits. And an object is merged only under the [`Floors`] that the receiver had before the sender read it.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Terms;
+use crate::control::format::Level;
+use crate::kv::bucket::{Definition, Kind};
+use crate::kv::causal::Dot;
+use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
+use crate::log::change::{Cause, Change};
+use ringfort_base::checksum;
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::{ClusterId, PartitionId};
+use ringfort_base::limits::MERGED_BYTES_MAX;
+
+pub const PATH: &str = "/v1/site/exchange";
+/// A parcel ends with the object that takes it past this size.
+pub const PARCEL_BYTES: usize = 1024 * 1024;
+/// Has room for a parcel with the largest object, or a page of a comparison with the longest keys.
+pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
+/// Keys in one parcel.
+pub const KEYS_MAX: usize = 500;
+/// Differing keys that a comparison names for one bucket.
+const NAMED_MAX: usize = 10;
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"site exchange";
+
+/// A message with its sender.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frame<T> {
+    pub cluster: ClusterId,
+    pub level: Level,
+    pub body: T,
+}
+
+impl<T: Serialize + DeserializeOwned> Frame<T> {
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        codec::seal(VERSION, CONTEXT, self)
+    }
+
+    /// # Errors
+    /// For people.
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes)
+            .map_err(|error| format!("this is no message of a site that this release can read: {error}"))?;
+        if frame.level > Level::NEWEST {
+            return Err(format!("one site uses format level {}; update the other site", frame.level.0));
+        }
+        Ok(frame)
+    }
+}
+
+/// The purge floors of a receiver. They hold only for the owners that its layout had then.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Floors {
+    pub layout: u64,
+    pub by_partition: Vec<u64>,
+}
+
+impl Floors {
+    /// None if the partition has changed owners since.
+    #[must_use]
+    pub fn of(&self, partition: PartitionId, epoch: u64) -> Option<u64> {
+        self.by_partition.get(usize::from(partition.0)).copied().filter(|_| epoch <= self.layout)
+    }
+}
+
+/// A key to send, with the versions that its entries name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wanted {
+    pub bucket: String,
+    pub key: Blob,
+    pub dots: Vec<Dot>,
+}
+
+impl Wanted {
+    /// The keys of a batch, each once. What came from the other site does not go back.
+    pub fn of(changes: impl Iterator<Item = (String, Change)>) -> Vec<Self> {
+        let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
+        for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::Site) {
+            keys.entry((bucket, change.key)).or_default().push(change.version.dot);
+        }
+        keys.into_iter().map(|((bucket, key), dots)| Self { bucket, key, dots }).collect()
+    }
+
+    /// An entry can be taken before its write has reached a quorum, and a read may then miss the write.
+    #[must_use]
+    pub fn is_in(&self, object: Option<&Object>) -> bool {
+        object.is_some_and(|object| self.dots.iter().all(|dot| object.context.covers(*dot)))
+    }
+}
+
+/// Objects on their way to the other site.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parcel {
+    pub objects: Vec<(Wanted, Object)>,
+    /// The sender's steady clock, by which the objects remember operations.
+    pub steady_ms: u64,
+}
+
+/// Whether an object from outside keeps the invariants that merges and responses rely on.
+#[must_use]
+pub fn is_sound(object: &Object, kind: Kind) -> bool {
+    let is_sound = |sibling: &Sibling| {
+        let has_good_type = match &sibling.content {
+            Content::Value { content_type, .. } => {
+                let (content_type, coded) = coding::split(content_type);
+                object::check_content_type(content_type).is_ok() && coding::join("", coded).is_ok()
+            }
+            Content::Tombstone => true,
+        };
+        has_good_type && object.context.covers(sibling.dot)
+    };
+    object.context.is_canonical()
+        && object.siblings.is_sorted_by(|one, next| one.dot < next.dot)
+        && object.siblings.iter().all(is_sound)
+        && (kind == Kind::Siblings || object.siblings.len() <= 1)
+}
+
+/// What a received object changes here, for the sinks of this site.
+#[must_use]
+pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_ms: u64) -> Vec<Change> {
+    let merged = merge::merge(held, received, kind);
+    let is_gone = |old: &&Sibling| kind == Kind::Siblings && merged.siblings.iter().all(|kept| kept.dot != old.dot);
+    let replaces: Vec<(Stamp, Dot)> = held.siblings.iter().filter(is_gone).map(|old| (old.stamp, old.dot)).collect();
+    let new = merged.siblings.iter().filter(|sibling| held.siblings.iter().all(|old| old.dot != sibling.dot));
+    let change = |version: &Sibling| Change {
+        key: key.clone(),
+        version: version.clone(),
+        replaces: replaces.clone(),
+        cause: Cause::Site,
+        logged_ms,
+    };
+    new.map(change).collect()
+}
+
+/// A bucket as a site has it before a link.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stock {
+    pub definition: Definition,
+    pub has_values: bool,
+    pub is_linked: bool,
+}
+
+/// The first bucket that has values on both sites and is not linked on both. Neither site knows what the other has deleted
+/// from it, so a link would bring those keys back.
+#[must_use]
+pub fn filled_twice<'s>(mine: &'s BTreeMap<String, Stock>, theirs: &BTreeMap<String, Stock>) -> Option<&'s String> {
+    let clash = |one: &Stock, other: &Stock| one.has_values && other.has_values && !(one.is_linked && other.is_linked);
+    mine.iter().find(|(name, one)| theirs.get(*name).is_some_and(|other| clash(one, other))).map(|(name, _)| name)
+}
+
+/// What a site says of itself every few seconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// Changes that the other site has not got.
+    pub waiting: u64,
+    pub oldest: Option<String>,
+    /// Why the calling site cannot send or receive.
+    pub error: Option<String>,
+    /// How far the answering site's clock is from the caller's, beyond what the line's delay explains.
+    pub skew_ms: u64,
+}
+
+/// The keys with a value in a range of a bucket, each with a fingerprint of its versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    pub rows: Vec<(Blob, u64)>,
+    /// The range includes this key. None: it reaches the end of the bucket.
+    pub until: Option<Blob>,
+}
+
+impl Page {
+    #[must_use]
+    pub fn sum(&self) -> [u8; 32] {
+        checksum::sha256(&[&codec::seal(VERSION, CONTEXT, self)])
+    }
+}
+
+/// How one bucket differs between the sites.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compared {
+    pub bucket: String,
+    pub keys_here: u64,
+    pub keys_there: u64,
+    pub differing: u64,
+    /// Some differing keys, and whether each has a value here and there.
+    pub named: Vec<(Blob, bool, bool)>,
+}
+
+impl Compared {
+    /// Counts two pages that begin at the same key. `theirs` may end earlier, and then both count only so far.
+    pub fn add(&mut self, mine: &Page, theirs: &Page) {
+        let in_range = |row: &&(Blob, u64)| theirs.until.as_ref().is_none_or(|until| row.0 <= *until);
+        let (mut here, mut there) = (mine.rows.iter().take_while(in_range).peekable(), theirs.rows.iter().peekable());
+        loop {
+            let order = match (here.peek(), there.peek()) {
+                (Some(one), Some(other)) => one.0.cmp(&other.0),
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let (one, other) = (here.next_if(|_| order.is_le()), there.next_if(|_| order.is_ge()));
+            let Some((key, _)) = one.or(other) else { return };
+            self.keys_here += u64::from(one.is_some());
+            self.keys_there += u64::from(other.is_some());
+            self.differing += u64::from(one != other);
+            if one != other && self.named.len() < NAMED_MAX {
+                self.named.push((key.clone(), one.is_some(), other.is_some()));
+            }
+        }
+    }
+
+    /// As the other site sees it.
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        let named = self.named.into_iter().map(|(key, here, there)| (key, there, here)).collect();
+        Self { keys_here: self.keys_there, keys_there: self.keys_here, named, ..self }
+    }
+}
+
+/// The result of a comparison that the answering site wished for, under the number of its wish.
+pub type Granted = (u64, Result<Vec<Compared>, String>);
+
+/// What the calling site asks. Each call may be repeated. Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Call {
+    /// What does this invite offer?
+    Offer,
+    /// Uses the invite up. The secret with this hash takes its place.
+    Accept {
+        hash: [u8; 32],
+        theirs: BTreeMap<String, Definition>,
+        is_new: bool,
+    },
+    Beat(Report),
+    /// Merge this, which was read after you told these floors. Without them, only tell your floors.
+    Deliver(Option<(Floors, Parcel)>),
+    /// Confirms a batch and waits a moment for the next.
+    Fetch {
+        done: Option<String>,
+        lease_ms: u64,
+    },
+    /// Keys of the batch that did not fit its parcel, or must be read again.
+    Read(Vec<Wanted>),
+    /// Does your page of this range have this sum? Values expire by `now_ms` on both sites.
+    Compare {
+        bucket: String,
+        after: Blob,
+        until: Option<Blob>,
+        sum: [u8; 32],
+        now_ms: u64,
+    },
+    Grant(Granted),
+}
+
+/// Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    Offer {
+        terms: Terms,
+        stock: BTreeMap<String, Stock>,
+    },
+    Done,
+    /// The answering site cannot call, so it wishes for a comparison here.
+    Beat {
+        report: Report,
+        wall_ms: u64,
+        wish: Option<u64>,
+    },
+    Delivered {
+        floors: Floors,
+        again: Vec<Wanted>,
+    },
+    Parcel {
+        batch: Option<String>,
+        parcel: Parcel,
+        rest: Vec<Wanted>,
+    },
+    /// None if the sums are equal.
+    Page(Option<Page>),
+}
+
+/// What one node tells the others of its own cluster, because only one of them talks to the other site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum News {
+    /// The other site's backlog, if it answered, and what went wrong.
+    Contact {
+        theirs: Option<Report>,
+        error: Option<String>,
+    },
+    Wish(u64),
+    Granted(Granted),
+}
+
+/// The least difference of two clocks, where the other was read between `sent_ms` and `back_ms` of this one.
+#[must_use]
+pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
+    sent_ms.saturating_sub(theirs_ms).max(theirs_ms.saturating_sub(back_ms))
+}

@@ -1,0 +1,226 @@
+//! Two real clusters as two sites, 100 ms apart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use ringfort::cli::client::Client;
+use ringfort::proto::site::invite;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::cluster::Cluster;
+use crate::site::line::{Line, State};
+use crate::support::{Node, Reply, call, eventually};
+use crate::tasks::{ask, get, three_vote};
+
+mod line;
+mod linking;
+
+/// A bucket of each kind.
+const BUCKETS: [&str; 2] = ["lww", "siblings"];
+
+async fn invite(site: &Client, document: Value) -> String {
+    let made = ask(site, "POST", "site/invite", document).await;
+    assert_eq!(made.status, 201, "{made:?}");
+    made.json()["line"].as_str().unwrap().to_owned()
+}
+
+async fn link(site: &Client, line: &str, merge: bool) -> Reply {
+    let (buckets, direction, code) = invite::split_line(line).unwrap();
+    ask(
+        site,
+        "POST",
+        "site/link",
+        json!({ "invite": code, "buckets": buckets, "direction": direction, "merge": merge }),
+    )
+    .await
+}
+
+async fn create(site: &Client, bucket: &str, kind: &str) {
+    assert_eq!(ask(site, "PUT", &format!("buckets/{bucket}"), json!({ "kind": kind })).await.status, 201);
+}
+
+/// Null deletes the key.
+async fn write(site: &Client, bucket: &str, key: &str, value: Value) {
+    let method = if value.is_null() { "DELETE" } else { "PUT" };
+    let path = format!("kv/{bucket}/{key}");
+    eventually(&path, async || (ask(site, method, &path, value.clone()).await.status < 300).then_some(())).await;
+}
+
+async fn write_many(site: &Client, prefix: &str, count: usize, value: Value) {
+    let lane = async |lane: usize| {
+        for (n, bucket) in (lane..count).step_by(8).flat_map(|n| BUCKETS.map(|bucket| (n, bucket))) {
+            write(site, bucket, &format!("{prefix}{n}"), value.clone()).await;
+        }
+    };
+    join_all((0..8).map(lane)).await;
+}
+
+async fn metric(nodes: &[Client], name: &str) -> u64 {
+    let mut sum = 0;
+    for node in nodes {
+        let metrics = call(node, "GET", "/metrics", &[], "").await;
+        sum += metrics.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap();
+    }
+    sum
+}
+
+async fn has_alarm(site: &Client, code: &str) -> bool {
+    get(site, "status").await["alarms"].as_array().unwrap().iter().any(|alarm| alarm["code"] == code)
+}
+
+async fn reaches(site: &Client, state: &str) {
+    eventually(state, async || (get(site, "site").await["link"]["state"] == state).then_some(())).await;
+}
+
+/// Waits until no change waits on either site. Then the sites must be equal, by `compare` and by their exports.
+async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<String>> {
+    reaches(office, "idle").await;
+    reaches(plant, "idle").await;
+    eventually("equal sites", async || {
+        (ask(plant, "POST", "site/compare", Value::Null).await.json()["equal"] == true).then_some(())
+    })
+    .await;
+    let mut values = BTreeMap::<_, BTreeSet<_>>::new();
+    for bucket in BUCKETS {
+        let path = format!("buckets/{bucket}/export");
+        let (here, there) = (ask(office, "GET", &path, Value::Null).await, ask(plant, "GET", &path, Value::Null).await);
+        assert_eq!(here.text(), there.text());
+        for row in here.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
+            if let Some(key) = row["key"].as_str() {
+                values.entry(format!("{bucket}/{key}")).or_default().insert(row.to_string());
+            }
+        }
+    }
+    values
+}
+
+/// The plant calls the office. `count` keys of each sort are written in both buckets.
+async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count: usize) {
+    let (office, plant, all) = (offices.last().unwrap(), plants.last().unwrap(), [offices, plants].concat());
+    for kind in BUCKETS {
+        create(office, kind, kind).await;
+    }
+    for prefix in ["stays", "gone-office", "gone-plant", "both", "revived"] {
+        write_many(office, prefix, count, json!("first")).await;
+    }
+    let text = invite(office, json!({ "buckets": BUCKETS, "addresses": line.urls, "behind": "2s" })).await;
+    assert_eq!(link(plant, &text, false).await.status, 201);
+    assert_eq!(settle(office, plant).await.len(), 10 * count);
+
+    // The cut comes while changes cross the line.
+    let cut = async {
+        let before = metric(&all, "ringfort_site_keys_sent_total").await;
+        eventually("traffic", async || (metric(&all, "ringfort_site_keys_sent_total").await > before).then_some(()))
+            .await;
+        line.set(State::Cut);
+    };
+    tokio::join!(cut, write_many(office, "office", count, json!(1)), write_many(plant, "plant", count, json!(2)));
+    tokio::join!(
+        write_many(office, "gone-office", count, Value::Null),
+        write_many(plant, "gone-plant", count, Value::Null)
+    );
+    tokio::join!(write_many(office, "both", count, json!("office")), write_many(office, "revived", count, Value::Null));
+    tokio::join!(write_many(plant, "both", count, json!("plant")), write_many(plant, "revived", count, json!("again")));
+    for site in [office, plant] {
+        eventually("the alarm", async || has_alarm(site, "site_failing").await.then_some(())).await;
+        let link = &get(site, "site").await["link"];
+        assert!(link["outgoing"]["waiting"].as_u64().unwrap() >= 6 * count as u64, "{link}");
+        assert!(link["last_error"].is_string() && link["outgoing"]["oldest"].is_string(), "{link}");
+    }
+    // Tombstones of an unlinked bucket show that purges have had their chance on both sites.
+    for (site, nodes) in [(office, offices), (plant, plants)] {
+        create(site, "local", "lww").await;
+        write(site, "local", "k", Value::Null).await;
+        assert_eq!(metric(nodes, "ringfort_purged_graves_total").await, 0);
+    }
+    for nodes in [offices, plants] {
+        eventually("a purge", async || {
+            (metric(nodes, "ringfort_purged_graves_total").await >= nodes.len() as u64).then_some(())
+        })
+        .await;
+    }
+    assert_eq!(metric(&all, "ringfort_purged_graves_total").await, all.len() as u64, "waiting tombstones stay");
+
+    line.set(State::Up);
+    let healed = Instant::now();
+    let values = settle(office, plant).await;
+    eprintln!("{} changes of each sort were equal {:.1?} after the line came back", 2 * count, healed.elapsed());
+    assert!(values.keys().all(|key| !key.contains("gone")) && values.len() == 10 * count, "{values:?}");
+    let says = |key: &str, text: &str| values[key].iter().any(|row| row.contains(text));
+    assert!(says("lww/both0", "plant") && !says("lww/both0", "office") && says("lww/revived0", "again"), "{values:?}");
+    assert!(says("siblings/both0", "plant") && says("siblings/both0", "office") && says("siblings/revived0", "again"));
+
+    let (sent, tombstones) =
+        (metric(&all, "ringfort_site_keys_sent_total").await, (all.len() * (4 * count + 1)) as u64);
+    eventually("the purge of all tombstones", async || {
+        (metric(&all, "ringfort_purged_graves_total").await >= tombstones).then_some(())
+    })
+    .await;
+    assert_eq!(settle(office, plant).await, values, "nothing deleted comes back");
+    assert_eq!(metric(&all, "ringfort_site_keys_sent_total").await, sent, "equal sites send no change");
+    assert!(!has_alarm(office, "site_failing").await && !has_alarm(plant, "site_failing").await);
+}
+
+/// With `RINGFORT_SITE_KEYS=1000` each site has three machines, and then loses one.
+#[tokio::test]
+async fn sites_become_equal_after_a_cut_and_nothing_deleted_comes_back() {
+    if let Ok(count) = std::env::var("RINGFORT_SITE_KEYS") {
+        return Box::pin(two_sites_of_three_machines(count.parse().unwrap())).await;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let office = Node::start_saying(&dir.path().join("office"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let (plant, line) = (Node::start(&dir.path().join("plant")).await, Line::to(&[office.url().await]).await);
+    cut_and_heal(&[office.owner()], &[plant.owner()], &line, 20).await;
+}
+
+/// Kills the machine that drives the link, and the one that it calls, under writes.
+async fn lose_a_machine_on_each_site(offices: &Cluster, plants: &Cluster, count: usize) {
+    let (office, plant) = (offices.client(offices.urls().len() - 1), plants.client(2));
+    let kill = async {
+        eventually("a write", async || {
+            (ask(&office, "GET", "kv/lww/late-plant0", Value::Null).await.status == 200).then_some(())
+        })
+        .await;
+        plants.signal(0, Signal::KILL);
+        if offices.urls().len() > 1 {
+            offices.signal(0, Signal::KILL);
+        }
+        write_many(&plant, "later", count, json!(5)).await;
+    };
+    tokio::join!(
+        kill,
+        write_many(&office, "late-office", count, json!(3)),
+        write_many(&plant, "late-plant", count, json!(4))
+    );
+    assert_eq!(settle(&office, &plant).await.keys().filter(|key| key.contains("/late")).count(), 6 * count);
+}
+
+#[tokio::test]
+async fn another_machine_drives_the_link_when_the_first_is_killed() {
+    let (offices, plants) = (Cluster::start(1).await, Cluster::start(3).await);
+    let line = Line::to(&offices.urls()).await;
+    three_vote(&plants.client(0)).await;
+    for kind in BUCKETS {
+        create(&plants.client(1), kind, kind).await;
+    }
+    let text = invite(&offices.client(0), json!({ "buckets": BUCKETS, "addresses": line.urls })).await;
+    assert_eq!(link(&plants.client(1), &text, false).await.status, 201);
+    lose_a_machine_on_each_site(&offices, &plants, 20).await;
+}
+
+async fn two_sites_of_three_machines(count: usize) {
+    let (offices, plants) = (Cluster::start(3).await, Cluster::start(3).await);
+    let clients = |cluster: &Cluster| [0, 1, 2].map(|node| cluster.client(node));
+    three_vote(&offices.client(0)).await;
+    three_vote(&plants.client(0)).await;
+    let line = Line::to(&offices.urls()).await;
+    cut_and_heal(&clients(&offices), &clients(&plants), &line, count).await;
+    lose_a_machine_on_each_site(&offices, &plants, count).await;
+    let (sent, began) = (metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, Instant::now());
+    while began.elapsed() < Duration::from_secs(10) {
+        settle(&offices.client(1), &plants.client(1)).await;
+    }
+    assert_eq!(metric(&clients(&plants)[1..], "ringfort_site_keys_sent_total").await, sent);
+}

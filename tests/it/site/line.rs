@@ -1,0 +1,75 @@
+//! A long line on loopback: it forwards TCP with a delay, and can be cut.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+/// One way. A round trip takes 100 ms.
+const DELAY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    Up,
+    Cut,
+}
+
+pub struct Line {
+    state: watch::Sender<State>,
+    /// One for each URL that it leads to.
+    pub urls: Vec<String>,
+}
+
+impl Line {
+    pub async fn to(targets: &[String]) -> Self {
+        let (state, mut urls) = (watch::Sender::new(State::Up), Vec::new());
+        for target in targets {
+            let (scheme, address) = target.split_once("://").unwrap();
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            urls.push(format!("{scheme}://{}", listener.local_addr().unwrap()));
+            let (address, state) = (address.to_owned(), state.subscribe());
+            tokio::spawn(async move {
+                while let Ok((near, _)) = listener.accept().await {
+                    tokio::spawn(carry(near, address.clone(), state.clone()));
+                }
+            });
+        }
+        Self { state, urls }
+    }
+
+    pub fn set(&self, state: State) {
+        self.state.send_replace(state);
+    }
+}
+
+async fn carry(near: TcpStream, address: String, mut state: watch::Receiver<State>) {
+    let Ok(far) = TcpStream::connect(address).await else { return };
+    let _both = (near.set_nodelay(true), far.set_nodelay(true));
+    let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    tokio::select! {
+        biased;
+        _ = state.wait_for(|state| *state == State::Cut) => {}
+        () = delay(near_in, far_out) => {}
+        () = delay(far_in, near_out) => {}
+    }
+}
+
+async fn delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+    let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
+    let read = async move {
+        let mut piece = vec![0; 64 * 1024];
+        while let Ok(len @ 1..) = from.read(&mut piece).await {
+            let _ended = queue.send((Instant::now() + DELAY, piece[..len].to_vec())).await;
+        }
+    };
+    let write = async {
+        while let Some((due, piece)) = queued.recv().await {
+            sleep_until(due).await;
+            let _ended = to.write_all(&piece).await;
+        }
+    };
+    tokio::join!(read, write);
+}

@@ -1,0 +1,214 @@
+//! Making and removing a link: its refusals, its rights, its secret, the console and the manual.
+
+use std::process::Command;
+
+use ringfort::proto::site::exchange::{self, Call, Frame, Wanted};
+use ringfort::proto::site::invite::Code;
+use serde_json::{Value, json};
+
+use super::{create, has_alarm, invite, link, metric, reaches, write};
+use crate::console::Browser;
+use crate::support::{self, Node, Reply, call, eventually};
+use crate::tasks::{ask, get};
+
+#[track_caller]
+fn assert_refused(reply: &Reply, status: u16, why: &str) {
+    assert!(reply.status == status && reply.text().contains(why), "{why}: {reply:?}");
+}
+
+async fn start<const N: usize>(dir: &tempfile::TempDir, names: [&str; N]) -> [Node; N] {
+    let mut nodes = names.map(|name| Node::spawn(&dir.path().join(name), &[], &[]));
+    for node in &mut nodes {
+        node.get_ready().await;
+    }
+    nodes
+}
+
+#[tokio::test]
+async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start(&dir, ["office", "plant", "third"]).await;
+    let [office, plant, third] = nodes.each_ref().map(Node::owner);
+    for (document, why) in [
+        (json!({ "buckets": [] }), "buckets"),
+        (json!({ "buckets": ["~site"] }), "no bucket name"),
+        (json!({ "buckets": ["a"], "ttl": "8d" }), "ttl"),
+        (json!({ "buckets": ["a"], "addresses": ["http://office.example:7480"] }), "https://"),
+    ] {
+        assert_refused(&ask(&office, "POST", "site/invite", document).await, 422, why);
+    }
+    let operator = nodes[0].client("operator", &["operate"]).await;
+    assert_refused(&ask(&operator, "POST", "site/invite", json!({ "buckets": ["a"] })).await, 403, "data");
+    let far = invite(&office, json!({ "buckets": ["a"], "addresses": ["https://office.example:7480"] })).await;
+    assert_refused(&link(&plant, &far, false).await, 502, "may_call = [\\\"office.example:7480\\\"]");
+    let brief = invite(&office, json!({ "buckets": ["a"], "ttl": "1s" })).await;
+    eventually("the end of the invite", async || get(&office, "site").await["invite"].is_null().then_some(())).await;
+    assert_refused(&link(&plant, &brief, false).await, 502, "expired");
+
+    let line = invite(&office, json!({ "buckets": ["a"] })).await;
+    assert_refused(&link(&office, &line, false).await, 422, "other cluster");
+    assert_refused(&link(&plant, &line[..line.len() - 5], false).await, 422, "cut off");
+    assert_refused(&link(&plant, &line.replace("both", "receive"), false).await, 422, "another direction");
+    assert_refused(&link(&plant, &line, false).await, 404, "neither site");
+    for (site, kind) in [(&office, "lww"), (&plant, "lww"), (&third, "siblings")] {
+        create(site, "a", kind).await;
+        write(site, "a", "k", json!(1)).await;
+    }
+    assert_refused(&link(&third, &line, true).await, 409, "of kind");
+    assert_refused(&link(&plant, &line, false).await, 409, "--merge");
+    for site in [&office, &plant, &third] {
+        assert_eq!(get(site, "site").await["link"], Value::Null);
+    }
+    for _repeated in 0..2 {
+        assert_eq!(link(&plant, &line, true).await.status, 201);
+    }
+    assert_refused(&link(&third, &line, true).await, 502, "used");
+    assert_refused(&link(&third, &invite(&office, json!({ "buckets": [] })).await, true).await, 502, "two sites");
+    assert_refused(&link(&plant, &invite(&third, json!({ "buckets": ["a"] })).await, true).await, 409, "two sites");
+    assert_refused(&ask(&plant, "DELETE", "buckets/a", Value::Null).await, 409, "site rm");
+    assert!(get(&office, "audit").await.to_string().contains("links site"));
+
+    assert_eq!(ask(&office, "DELETE", "site?accept_loss=true", Value::Null).await.status, 204);
+    reaches(&plant, "failing").await;
+    write(&plant, "a", "waits", json!(1)).await;
+    assert_refused(&ask(&plant, "DELETE", "site", Value::Null).await, 409, "--accept-loss");
+}
+
+#[tokio::test]
+async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start(&dir, ["office", "plant"]).await;
+    let [office, plant] = nodes.each_ref().map(Node::owner);
+    create(&office, "orders", "lww").await;
+    assert_eq!(ask(&office, "PUT", "sinks/erp", json!({ "buckets": ["orders"], "to": "pull" })).await.status, 201);
+    let line = invite(&office, json!({ "buckets": ["orders"], "direction": "receive" })).await;
+    assert_eq!(link(&plant, &line, false).await.json()["link"]["direction"], "send");
+    write(&office, "orders", "local", json!(0)).await;
+    write(&plant, "orders", "brief?ttl=1d", json!(1)).await;
+    // Small entries whose keys are large by the time they are read do not fit one parcel.
+    for value in [json!(1), json!("x".repeat(700_000))] {
+        for key in ["a", "b", "c"] {
+            write(&plant, "orders", key, value.clone()).await;
+        }
+    }
+    reaches(&plant, "idle").await;
+    for (site, how) in [(&office, "only here"), (&plant, "only there")] {
+        let compared = ask(site, "POST", "site/compare", Value::Null).await.json();
+        assert_eq!(compared["buckets"][0]["examples"], json!([{ "key": "local", "how": how }]), "{compared}");
+    }
+    let exported = async |site| ask(site, "GET", "buckets/orders/export?prefix=brief", Value::Null).await.body;
+    assert_eq!(exported(&office).await, exported(&plant).await);
+    assert_eq!(metric(std::slice::from_ref(&office), "ringfort_site_keys_sent_total").await, 0);
+    let waiting = get(&office, "sinks/erp").await["waiting"].as_u64().unwrap();
+    assert!(waiting >= 5, "{waiting}");
+    assert_eq!(ask(&plant, "POST", "site/copy", Value::Null).await.status, 200);
+    reaches(&plant, "idle").await;
+    assert_eq!(get(&office, "sinks/erp").await["waiting"], waiting, "a copy of what is there makes no event");
+    assert_refused(&ask(&office, "POST", "site/copy", Value::Null).await, 409, "only receives");
+
+    let backup = ask(&plant, "GET", "backup", Value::Null).await;
+    let [restored] = start(&dir, ["restored"]).await;
+    assert_eq!(call(&restored.owner(), "POST", "/v1/restore", &[], backup.body).await.status, 200);
+    assert_eq!(ask(&restored.owner(), "GET", "kv/orders/brief", Value::Null).await.status, 200);
+    assert_eq!(get(&restored.owner(), "site").await["link"], Value::Null);
+    assert_eq!(ask(&restored.owner(), "DELETE", "buckets/orders", Value::Null).await.status, 204, "it has no log");
+    let (_, files) = crate::bundle::unpacked(&nodes[1], json!({})).await;
+    let (_, site) = files.iter().find(|(name, _)| name.ends_with("site.json")).unwrap();
+    assert!(String::from_utf8_lossy(site).contains("\"outgoing\""));
+}
+
+/// The test plays the calling site.
+#[tokio::test]
+async fn a_secret_opens_only_its_buckets_and_a_late_parcel_is_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let [node] = start(&dir, ["office"]).await;
+    let (office, url) = (node.owner(), node.url().await);
+    for bucket in ["orders", "private"] {
+        create(&office, bucket, "lww").await;
+        write(&office, bucket, "k", json!(1)).await;
+    }
+    let line = invite(&office, json!({ "buckets": ["orders"] })).await;
+    let first = Code::parse(invite::split_line(&line).unwrap().2).unwrap().dial.secret;
+    let say = async |secret: &str, cluster, body: Call| {
+        let frame = Frame { cluster: ringfort::base::id::ClusterId(cluster), level: Default::default(), body };
+        call(&support::client(&url, Some(secret)), "POST", exchange::PATH, &[], frame.encode()).await
+    };
+    let reply = async |body| Frame::<exchange::Reply>::decode(&say("lasting", 2, body).await.body).unwrap().body;
+    let read = |bucket: &str| {
+        let key = ringfort::base::codec::Blob("k".into());
+        Call::Read(vec![Wanted { bucket: bucket.to_owned(), key, dots: Vec::new() }])
+    };
+    assert_eq!(say(first.reveal(), 2, read("orders")).await.status, 403);
+    let accept = Call::Accept { hash: invite::hash("lasting"), theirs: Default::default(), is_new: true };
+    assert_eq!(say(first.reveal(), 2, accept).await.status, 200);
+    assert_eq!(say(first.reveal(), 2, Call::Offer).await.status, 401);
+    assert_eq!(say("lasting", 3, read("orders")).await.status, 409);
+    assert_eq!(say("lasting", 2, read("private")).await.status, 403);
+    assert_eq!(call(&support::client(&url, Some("lasting")), "GET", "/v1/kv/orders/k", &[], "").await.status, 401);
+    assert_eq!(call(&support::client(&url, Some("lasting")), "POST", exchange::PATH, &[], "x").await.status, 422);
+    reply(Call::Beat(exchange::Report { skew_ms: 60_000, ..Default::default() })).await;
+    eventually("the alarm", async || has_alarm(&office, "site_clock_skew").await.then_some(())).await;
+
+    let exchange::Reply::Delivered { floors, .. } = reply(Call::Deliver(None)).await else { panic!() };
+    let exchange::Reply::Parcel { parcel, .. } = reply(read("orders")).await else { panic!() };
+    write(&office, "orders", "k", Value::Null).await;
+    let mut done = None;
+    eventually("the purge", async || {
+        let exchange::Reply::Parcel { batch, .. } = reply(Call::Fetch { done: done.take(), lease_ms: 60_000 }).await
+        else {
+            panic!()
+        };
+        done = batch;
+        (metric(std::slice::from_ref(&office), "ringfort_purged_graves_total").await == 1).then_some(())
+    })
+    .await;
+    let exchange::Reply::Delivered { again, .. } = reply(Call::Deliver(Some((floors, parcel)))).await else { panic!() };
+    assert_eq!((again.len(), ask(&office, "GET", "kv/orders/k", Value::Null).await.status), (1, 404));
+}
+
+#[tokio::test]
+async fn the_console_links_compares_and_unlinks() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start(&dir, ["office", "plant"]).await;
+    create(&nodes[0].owner(), "orders", "lww").await;
+    let office = Browser::signed_in(&nodes[0], "operator", &["operate", "data"]).await;
+    let plant = Browser::signed_in(&nodes[1], "operator", &["operate", "data"]).await;
+    let made = office.post("/site/invite", &[("buckets", "orders"), ("direction", "send")]).await;
+    let line = made.text().split("<code id=\"secret\">").nth(1).unwrap().split('<').next().unwrap();
+    assert_refused(&plant.post("/site/link", &[("line", "ringfort")]).await, 422, "whole line");
+    assert_eq!(plant.post("/site/link", &[("line", line)]).await.status, 303);
+    assert!(plant.page("/site").await.contains("only receives") && office.page("/site").await.contains("Outgoing"));
+    assert!(office.post("/site/compare", &[]).await.text().contains("The sites are equal"));
+    assert_eq!(office.post("/site/copy", &[]).await.status, 303);
+    assert!(
+        !Browser::signed_in(&nodes[0], "reader", &["support"]).await.page("/site").await.contains("action=\"/site")
+    );
+    assert_eq!(plant.post("/site/remove", &[]).await.status, 303);
+    assert!(plant.page("/site").await.contains("No second site"));
+}
+
+#[tokio::test]
+async fn the_examples_of_the_manual_run() {
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, mut script) = (start(&dir, ["office", "plant"]).await, String::new());
+    for (name, node) in ["office", "plant"].iter().zip(&nodes) {
+        let (url, token) = (node.url().await, node.token("manual", &["operate", "data"]).await);
+        script += &format!("{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n", support::BINARY);
+    }
+    script.extend(
+        include_str!("../../../docs/sites.md").split("```sh\n").skip(1).filter_map(|it| it.split("```").next()),
+    );
+    let mut shell = Command::new("timeout");
+    shell.args(["60", "bash", "-euo", "pipefail", "-c", &script]).current_dir(dir.path());
+    let ran = support::ended(shell);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    for expected in [
+        "ringfort site link --bucket orders --direction both ringfort-site-AQ",
+        "{\"pallets\":5}",
+        "equal",
+        "orders prices",
+    ] {
+        assert!(ran.out.contains(expected), "{expected} in {ran:?}");
+    }
+    assert_eq!(ask(&nodes[1].owner(), "GET", "kv/orders/4711", Value::Null).await.status, 200);
+}
