@@ -148,7 +148,9 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     let values = settle(office, plant).await;
     eprintln!("{} changes of each sort were equal {:.1?} after the line came back", 2 * count, healed.elapsed());
     assert!(values.keys().all(|key| !key.contains("gone")) && values.len() == 10 * count, "{values:?}");
-    let says = |key: &str, text: &str| values[key].iter().any(|row| row.contains(text));
+    let says = |key: &str, text: &str| {
+        values[key].iter().any(|row| row.contains(&ringfort::base::codec::base64(json!(text).to_string().as_bytes())))
+    };
     assert!(says("lww/both0", "plant") && !says("lww/both0", "office") && says("lww/revived0", "again"), "{values:?}");
     assert!(says("siblings/both0", "plant") && says("siblings/both0", "office") && says("siblings/revived0", "again"));
 
@@ -172,7 +174,12 @@ async fn sites_become_equal_after_a_cut_and_nothing_deleted_comes_back() {
     let dir = tempfile::tempdir().unwrap();
     let office = Node::start_saying(&dir.path().join("office"), &[], &["--listen", "https://127.0.0.1:0"]).await;
     let (plant, line) = (Node::start(&dir.path().join("plant")).await, Line::to(&[office.url().await]).await);
-    cut_and_heal(&[office.owner()], &[plant.owner()], &line, 20).await;
+    let (offices, plants) = ([office.owner()], [plant.owner()]);
+    // Side by side, because both wait half a minute for a new node's first purge.
+    tokio::join!(
+        Box::pin(cut_and_heal(&offices, &plants, &line, 20)),
+        Box::pin(linking::a_late_parcel_is_read_again())
+    );
 }
 
 /// Kills the machine that drives the link, and the one that it calls, under writes.
