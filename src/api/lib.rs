@@ -28,6 +28,7 @@ pub mod routes;
 pub mod routing;
 mod schema;
 pub mod shared;
+pub mod sinks;
 mod site;
 pub mod sources;
 pub mod status;

@@ -31,9 +31,13 @@ pub(crate) static ROUTES: Routes = Routes {
             || describe::plain(vec![SITE]),
         ),
         Endpoint::new(
-            Route::new("DELETE", "/v1/site", Need::Operate, "Remove the link and an open invite; buckets stay", || {
-                routing::delete(remove)
-            }),
+            Route::new(
+                "DELETE",
+                "/v1/site",
+                Need::Operate,
+                "Remove the link and an open invite; needs `data` too",
+                || routing::delete(remove),
+            ),
             || {
                 let text = "Remove it although changes wait";
                 let parameters = vec![describe::query("accept_loss", text, json!({ "type": "boolean" }), true)];

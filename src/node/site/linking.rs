@@ -155,6 +155,7 @@ impl SiteService {
     /// # Errors
     /// A 409 while changes wait, unless `accept_loss`.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
+        caller.check(Need::Data)?;
         self.control.group.catch_up().await?;
         if !accept_loss && self.current_link().is_ok_and(|link| link.terms.direction.sends()) {
             let sink = self.sinks.view(SITE, false).await?;
