@@ -24,7 +24,7 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_proto::log::sink::{self, SITE};
 use ringfort_proto::site::exchange::{self, Call, Reply, Stock};
 use ringfort_proto::site::invite::{self, Code};
-use ringfort_proto::site::{Dial, Invite, Link, Role, SiteCommand, Terms};
+use ringfort_proto::site::{Dial, Invite, Link, Role, Site, SiteCommand, Terms};
 
 const INVITE_MS: u64 = 3_600_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
@@ -155,8 +155,11 @@ impl SiteService {
     /// # Errors
     /// A 409 while changes wait, unless `accept_loss`.
     pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
-        caller.check(Need::Data)?;
         self.control.group.catch_up().await?;
+        // The command itself refuses where there is nothing to remove.
+        if *self.control.state().sections.site != Site::default() {
+            caller.check(Need::Data)?;
+        }
         if !accept_loss && self.current_link().is_ok_and(|link| link.terms.direction.sends()) {
             let sink = self.sinks.view(SITE, false).await?;
             if sink.waiting > 0 || !sink.copying.is_empty() || !sink.silent.is_empty() {

@@ -72,7 +72,7 @@ pub struct LinkView {
     pub outgoing: Option<Backlog>,
     /// As the other site last told it. None if this site only sends, or has not heard it.
     pub incoming: Option<Backlog>,
-    /// Always 0 unless a log entry cannot be read: the other site rejects no single change.
+    /// Of the link's sink. It stays 0, because the other site rejects no single change.
     pub parked: u64,
     pub last_contact: Option<String>,
     /// It stays when the link works again.

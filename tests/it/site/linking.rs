@@ -68,6 +68,7 @@ async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     assert_refused(&ask(&plant, "DELETE", "buckets/a", Value::Null).await, 409, "site rm");
     assert!(get(&office, "audit").await.to_string().contains("links site"));
 
+    assert_refused(&ask(&operator, "DELETE", "site", Value::Null).await, 403, "data");
     assert_eq!(ask(&office, "DELETE", "site?accept_loss=true", Value::Null).await.status, 204);
     reaches(&plant, "failing").await;
     write(&plant, "a", "waits", json!(1)).await;
