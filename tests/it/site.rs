@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::site::line::{Line, State};
-use crate::support::{Node, Reply, call, eventually};
+use crate::support::{Node, PATIENCE, Reply, call, eventually};
 use crate::tasks::{ask, get, three_vote};
 
 mod line;
@@ -70,8 +70,21 @@ async fn has_alarm(site: &Client, code: &str) -> bool {
     get(site, "status").await["alarms"].as_array().unwrap().iter().any(|alarm| alarm["code"] == code)
 }
 
+/// Waits for a state of the link, for as long as its backlog keeps changing.
 async fn reaches(site: &Client, state: &str) {
-    eventually(state, async || (get(site, "site").await["link"]["state"] == state).then_some(())).await;
+    let (mut backlog, mut moved) = (Value::Null, Instant::now());
+    loop {
+        let link = get(site, "site").await["link"].take();
+        if link["state"] == state {
+            return;
+        }
+        let now = json!([link["outgoing"]["waiting"], link["incoming"]["waiting"]]);
+        if now != backlog {
+            (backlog, moved) = (now, Instant::now());
+        }
+        assert!(moved.elapsed() < PATIENCE, "not {state}: {link}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Waits until no change waits on either site. Then the sites must be equal, by `compare` and by their exports.
@@ -165,7 +178,7 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
     assert!(!has_alarm(office, "site_failing").await && !has_alarm(plant, "site_failing").await);
 }
 
-/// With `RINGFORT_SITE_KEYS=1000` each site has three machines, and then loses one.
+/// With `RINGFORT_SITE_KEYS=200` each site has three machines, and then loses one.
 #[tokio::test]
 async fn sites_become_equal_after_a_cut_and_nothing_deleted_comes_back() {
     if let Ok(count) = std::env::var("RINGFORT_SITE_KEYS") {
