@@ -91,10 +91,15 @@ async fn reaches(site: &Client, state: &str) {
 async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<String>> {
     reaches(office, "idle").await;
     reaches(plant, "idle").await;
-    eventually("equal sites", async || {
-        (ask(plant, "POST", "site/compare", Value::Null).await.json()["equal"] == true).then_some(())
-    })
-    .await;
+    // After a failover, the new sender needs a moment to find its backlog.
+    let began = Instant::now();
+    loop {
+        let compared = ask(plant, "POST", "site/compare", Value::Null).await.json();
+        if compared["equal"] == true {
+            break;
+        }
+        assert!(began.elapsed() < PATIENCE, "{compared} {} {}", get(office, "site").await, get(plant, "site").await);
+    }
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();
     for bucket in BUCKETS {
         let path = format!("buckets/{bucket}/export");

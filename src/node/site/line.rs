@@ -1,6 +1,7 @@
 //! One connection to any machine of the other site. After a failure it tries the next machine.
 
 use bytes::Bytes;
+use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 
@@ -61,62 +62,71 @@ pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
     urls.filter(|url| checked(std::slice::from_ref(url)).is_ok()).take(ADDRESSES_MAX).collect()
 }
 
+fn refusal(status: StatusCode, answer: &[u8]) -> String {
+    if status == StatusCode::UNAUTHORIZED {
+        return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
+    }
+    let problem: Value = serde_json::from_slice(answer).unwrap_or_default();
+    let detail = problem.get("detail").and_then(Value::as_str).unwrap_or(status.as_str());
+    format!("the other site answers: {}", detail.chars().take(TEXT_CHARS_MAX).collect::<String>())
+}
+
 impl<'s> Line<'s> {
     pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
         Self { site, other, dial: dial.clone(), next: 0, session: None, is_unknown_there: false }
     }
 
+    /// Tries each address once. A forwarded port may take a connection although the machine behind it is dead.
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
         let body = Bytes::from(self.site.frame(call).encode());
+        let (mut refused, mut unreached) = (None, None);
         self.is_unknown_there = false;
-        // A connection that has rested may be closed without this side knowing.
-        let is_reused = self.session.is_some();
-        let mut reply = self.post(body.clone()).await;
-        if is_reused && reply.is_err() {
-            reply = self.post(body).await;
+        // One try more, because a connection that has rested may be closed without this side knowing.
+        for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
+            match self.post(body.clone()).await {
+                Ok(None) => {}
+                Ok(Some((status, answer))) if status.is_success() => return self.reply(&answer).map_err(failed),
+                Ok(Some((status, answer))) => {
+                    self.is_unknown_there = status == StatusCode::UNAUTHORIZED;
+                    refused = Some(refusal(status, &answer));
+                    if status.is_client_error() {
+                        break;
+                    }
+                }
+                Err(error) => unreached = Some(format!("the other site is not reached: {error}")),
+            }
         }
-        reply.map_err(failed)
+        Err(failed(refused.or(unreached).unwrap_or_else(|| {
+let hosts: Vec<&str> = self.dial.addresses.iter().filter_map(|address| host_and_port(address)).collect();
+format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
+                 `ringfort config reload`", self.site.cluster.who.name)
+})))
     }
 
-    async fn post(&mut self, body: Bytes) -> Result<Reply, String> {
-        let mut session = match self.session.take() {
-            Some(session) => session,
-            None => self.connect().await?,
-        };
-        let (status, answer) = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX).await?;
-        self.is_unknown_there = status == 401;
-        if self.is_unknown_there {
-            return Err("the other site does not know this link; run `ringfort site rm` here, or link again".to_owned());
-        }
-        if !status.is_success() {
-            let problem: Value = serde_json::from_slice(&answer).unwrap_or_default();
-            let detail = problem.get("detail").and_then(Value::as_str).unwrap_or(status.as_str());
-            return Err(format!("the other site answers: {}", detail.chars().take(TEXT_CHARS_MAX).collect::<String>()));
-        }
-        let frame = Frame::<Reply>::decode(&answer)?;
+    fn reply(&mut self, answer: &[u8]) -> Result<Reply, String> {
+        let session = self.session.take();
+        let frame = Frame::<Reply>::decode(answer)?;
         if frame.cluster != self.other {
             return Err(format!("cluster {} answers in place of site {}", frame.cluster, self.other));
         }
-        self.session = Some(session);
+        self.session = session;
         Ok(frame.body)
     }
 
-    async fn connect(&mut self) -> Result<Session, String> {
-        let (may_call, mut why) = (self.site.settings.borrow().may_call.clone(), None);
-        for _ in 0..self.dial.addresses.len() {
-            let address = self.dial.addresses.get(self.next % self.dial.addresses.len()).cloned().unwrap_or_default();
-            self.next = self.next.wrapping_add(1);
-            let Ok(endpoint) = Endpoint::new(&format!("{address}{PATH}"), &may_call) else { continue };
-            match Self::open(&self.dial, endpoint).await {
-                Ok(session) => return Ok(session),
-                Err(error) => why = Some(format!("the other site is not reached: {error}")),
-            }
-        }
-        Err(why.unwrap_or_else(|| {
-            let hosts: Vec<&str> = self.dial.addresses.iter().filter_map(|address| host_and_port(address)).collect();
-            let name = &self.site.cluster.who.name;
-            format!("{name} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run `ringfort config reload`")
-        }))
+    /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
+    async fn post(&mut self, body: Bytes) -> Result<Option<(StatusCode, Vec<u8>)>, String> {
+        let mut session = if let Some(session) = self.session.take() {
+            session
+        } else {
+            let address = self.dial.addresses.get(self.next).cloned().unwrap_or_default();
+            self.next = (self.next + 1) % self.dial.addresses.len();
+            let endpoint = Endpoint::new(&format!("{address}{PATH}"), &self.site.settings.borrow().may_call);
+            let Ok(endpoint) = endpoint else { return Ok(None) };
+            Self::open(&self.dial, endpoint).await?
+        };
+        let (status, answer) = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX).await?;
+        self.session = status.is_success().then_some(session);
+        Ok(Some((status, answer)))
     }
 
     async fn open(dial: &Dial, endpoint: Endpoint) -> Result<Session, String> {

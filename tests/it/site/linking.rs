@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use super::line::{Line, State};
 use ringfort::proto::site::exchange::{self, Call, Frame, Wanted};
 use ringfort::proto::site::invite::Code;
 use serde_json::{Value, json};
@@ -82,7 +83,13 @@ async fn one_direction_feeds_the_sinks_of_the_receiver_and_sends_nothing_back() 
     let [office, plant] = nodes.each_ref().map(Node::owner);
     create(&office, "orders", "lww").await;
     assert_eq!(ask(&office, "PUT", "sinks/erp", json!({ "buckets": ["orders"], "to": "pull" })).await.status, 201);
-    let line = invite(&office, json!({ "buckets": ["orders"], "direction": "receive" })).await;
+    // The first address takes connections and drops them, as a forwarded port of a dead machine does.
+    let url = nodes[0].url().await;
+    let dead = Line::to(std::slice::from_ref(&url)).await;
+    dead.set(State::Cut);
+    let line =
+        invite(&office, json!({ "buckets": ["orders"], "direction": "receive", "addresses": [dead.urls[0], url] }))
+            .await;
     assert_eq!(link(&plant, &line, false).await.json()["link"]["direction"], "send");
     write(&office, "orders", "local", json!(0)).await;
     write(&plant, "orders", "brief?ttl=1d", json!(1)).await;
