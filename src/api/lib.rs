@@ -29,6 +29,7 @@ pub mod routing;
 mod schema;
 pub mod shared;
 pub mod sinks;
+mod site;
 pub mod sources;
 pub mod status;
 pub mod tasks;

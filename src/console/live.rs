@@ -62,6 +62,7 @@ enum View {
     Timeline(timeline::Choice),
     /// `/activity`: what it asks for.
     Activity(activity::Search),
+    Site,
     /// `/tasks`, or one task; with its buttons where whoever looks may press them.
     Tasks(Option<String>, bool),
     /// `/sources`, or one source.
@@ -87,6 +88,7 @@ impl View {
             Some("sources") => {
                 (Self::Sources(named.text("id")?.map(str::to_owned), sources::Rights::of(visitor)), &["view", "id"])
             }
+            Some("site") => (Self::Site, &["view"]),
             Some("sinks") => {
                 (Self::Sinks(named.text("id")?.map(str::to_owned), sinks::Rights::of(visitor)), &["view", "id"])
             }
@@ -100,7 +102,7 @@ impl View {
             Some("activity") => (Self::Activity(activity::Search::of(&named)?), &["view", "since", "node", "text"]),
             Some(_) => {
                 let detail = "`view` is not one of: overview, members, member, ring, convergence, updates, runtime, inside, \
-                     logs, timeline, crashes, activity, tasks, sources, sinks";
+                     logs, timeline, crashes, activity, tasks, sources, sinks, site";
                 return Err(Refused(Problem::bad_request("bad_parameter", detail)));
             }
         };
@@ -122,6 +124,9 @@ impl View {
     async fn ask(&self, node: &Node) -> Option<(&'static str, Arc<str>)> {
         if let Self::Overview(range) = self {
             return Some(("overview", overview::live(node, *range).await.render().ok()?.into()));
+        }
+        if matches!(self, Self::Site) {
+            return Some(("site", Box::pin(crate::site::live(node)).await?.into()));
         }
         if let Self::Tasks(name, may) = self {
             return Some(("tasks", Box::pin(tasks::live(node, name.as_deref(), *may)).await?.into()));
@@ -159,6 +164,7 @@ impl View {
             | Self::Activity(_)
             | Self::Tasks(..)
             | Self::Sources(..)
+            | Self::Site
             | Self::Sinks(..)
             | Self::Logs(_)
             | Self::Timeline(_)

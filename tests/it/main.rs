@@ -72,6 +72,7 @@ mod routes;
 mod secrets;
 mod sign_in;
 mod sinks;
+mod site;
 mod sources;
 mod styles;
 mod supervised;

@@ -66,6 +66,7 @@ const PAGES: &[(&str, &str)] = &[
     ("documents", "/documents"),
     ("document", "/documents/tariff?v=3"),
     ("routes", "/routes?path=/stations/EDDF"),
+    ("site", "/site"),
     ("sinks", "/sinks"),
     ("sink", "/sinks/erp"),
     ("sources", "/sources"),
