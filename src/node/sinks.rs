@@ -70,8 +70,8 @@ pub struct SinkService {
     arranged_for: Mutex<Vec<NodeId>>,
     /// Whether the book has all that the disk holds.
     is_loaded: AtomicBool,
-    /// One save at a time, so that each replaces the one before.
-    saving: tokio::sync::Mutex<()>,
+    /// When the last save began. One runs at a time, so that each replaces the one before.
+    saving: tokio::sync::Mutex<u64>,
     /// One lease at a time, so that two consumers get different entries.
     leasing: tokio::sync::Mutex<()>,
     /// Why the last request of each push sink failed.
@@ -212,10 +212,11 @@ impl SinkService {
     async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
         let mut open = 0;
         for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
-            match answer {
-                SinkResponse::Open(count, up) if up == self.members_up() => open += count,
-                _ => return Err(not_told(node)),
+            let SinkResponse::Open(count, up) = answer else { return Err(not_told(node)) };
+            if up != self.members_up() {
+                return Err(not_told(node));
             }
+            open += count;
         }
         let why = format!(
             "sink `{name}` has not delivered {open} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \

@@ -27,6 +27,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp, merge};
+use ringfort_proto::log::entry::{self, Slot};
 
 pub mod feeds;
 pub mod files;
@@ -353,12 +354,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         // Nor is confirmed what is here already: it would be counted as a copy.
-        if self.shared.adrift.load(Ordering::Relaxed) {
-            return Err(StoreError::Adrift);
-        }
-        if self.overlay_bytes() > OVERLAY_BYTES_MAX {
-            return Err(StoreError::Busy);
-        }
+        self.check_open()?;
         let mut partition = self.shared.lock(place.partition());
         let old = match newest(&partition, place, Sequence::MAX) {
             Some(found) => found,
@@ -388,6 +384,13 @@ impl<D: Disk, I: Index> Store<D, I> {
             }
         };
         Ok((Some(self.submit(&mut partition, origin, entry, place, object)?), answer))
+    }
+
+    fn check_open(&self) -> Result<(), StoreError> {
+        if self.shared.adrift.load(Ordering::Relaxed) {
+            return Err(StoreError::Adrift);
+        }
+        if self.overlay_bytes() > OVERLAY_BYTES_MAX { Err(StoreError::Busy) } else { Ok(()) }
     }
 
     /// Queues a record, and before it that of its log entry: both or none.
@@ -494,6 +497,14 @@ impl<D: Disk, I: Index> Store<D, I> {
         kind: Kind,
         floor: u64,
     ) -> Result<Option<Pending>, StoreError> {
+        // Each copy of such an entry is the same, so it saves the search of the index.
+        if is_numbered_entry(place, object) {
+            self.check_open()?;
+            let partition = &mut self.shared.lock(place.partition());
+            return self
+                .submit(partition, Origin::Elsewhere(floor), None, place, Some(Arc::new(object.clone())))
+                .map(Some);
+        }
         let merged = self.change(Origin::Elsewhere(floor), place, |held, _| match held {
             None => Decision::Store(Arc::new(object.clone()), ()),
             Some(held) => match merge::merge(held, object, kind) {
@@ -556,6 +567,12 @@ fn newest(partition: &Partition, place: &IndexKey, limit: Sequence) -> Option<Op
     let entries = partition.overlay.get(place).map_or(&[][..], SmallVec::as_slice);
     let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
     found.or_else(|| partition.recent.get(place).map(Some))
+}
+
+/// Whether this is a log entry that was made together with its value. Its dot is its number.
+fn is_numbered_entry(place: &IndexKey, object: &Object) -> bool {
+    entry::is_log(place.bucket())
+        && matches!((Slot::of(place.bucket(), place.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
 }
 
 fn empty_partitions() -> Vec<Mutex<Partition>> {

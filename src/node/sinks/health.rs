@@ -131,7 +131,7 @@ impl SinkService {
         let (mut found, wall_ms) = (Vec::new(), time::wall_ms());
         let is_behind = |it: &&Backlog| {
             let allowed_ms = state.sink(&it.sink).map_or(u64::MAX, |sink| sink.definition.behind_ms);
-            it.oldest_ms.is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
+            it.hours_left.is_some() && it.oldest_ms.is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)
         };
         let behind: Vec<&Backlog> = status.sinks.iter().filter(is_behind).collect();
         if let Some(worst) = behind.iter().min_by_key(|it| it.hours_left) {

@@ -22,7 +22,7 @@ use ringfort_proto::log::progress::Progress;
 
 const TICK: Duration = Duration::from_millis(100);
 /// What a sender delivered in this time is sent again if it dies.
-const SAVE_EVERY: Duration = Duration::from_millis(500);
+const SAVE_EVERY: Duration = Duration::from_secs(1);
 /// Ticks between two looks at the whole book.
 const LOOK_EVERY: u64 = 10;
 /// Segments that one round reads or saves.
@@ -185,7 +185,8 @@ impl SinkService {
 
     /// Writes the progress that no quorum holds yet. Returns whether all of it is saved.
     pub(super) async fn save(&self) -> bool {
-        let _turn = self.saving.lock().await;
+        let mut saved_ms = self.saving.lock().await;
+        *saved_ms = now_ms();
         let unsaved: Vec<_> =
             self.book().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
         self.save_all(unsaved).await
@@ -205,8 +206,11 @@ impl SinkService {
     async fn keep_saved(&self) {
         loop {
             self.read_new().await;
-            self.save().await;
-            sleep(SAVE_EVERY).await;
+            // Each save writes to all partitions that had changes, and a busy sender has just made one.
+            if now_ms() >= *self.saving.lock().await + time::millis(SAVE_EVERY) {
+                self.save().await;
+            }
+            sleep(SAVE_EVERY / 4).await;
         }
     }
 

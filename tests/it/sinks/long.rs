@@ -191,7 +191,7 @@ async fn balance_closes(client: &Client, database: &Postgres) -> bool {
 
 async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     let (client, dir) = (cluster.client(0), cluster.dir.path());
-    let export = call(&client, "GET", "/v1/export/orders", &[], "").await;
+    let export = call(&client, "GET", "/v1/buckets/orders/export", &[], "").await;
     let rows = export.text().lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let bucket: BTreeMap<_, _> =
         rows.filter_map(|row| Some((row["key"].as_str()?.to_owned(), row["value"].clone()))).collect();

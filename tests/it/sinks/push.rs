@@ -224,7 +224,8 @@ async fn a_dead_receiver_raises_an_alarm_and_a_full_log_refuses_writes_until_it_
     shop.push(json!({ "behind": "1s" })).await;
     let write = async |path: String| call(&shop.client, "PUT", &format!("/v1/{path}"), &[], "x".repeat(50_000)).await;
     assert_eq!(write("kv/orders/0".to_owned()).await.status, 200);
-    eventually("the alarm", async || shop.alarm("sink_behind").await).await;
+    let alarm = eventually("the alarm", async || shop.alarm("sink_behind").await).await;
+    assert!(alarm.contains("the log is full in 0 days"), "{alarm}");
     let sink = until(&shop.client, "erp", "a failure", |sink| sink["state"] == "failing").await;
     assert!(sink["last_error"].as_str().unwrap().contains("401") && sink["oldest"].is_string(), "{sink}");
     let mut stored = 1;
