@@ -289,6 +289,10 @@ impl Transfer {
         let mut object = object.open(&place).ok()?;
         object.rebase(read.steady_ms, now_ms());
         loop {
+            // An answer may come after this node has given the key up. Nothing would remove that copy.
+            if super::may_give_up(&self.node.view(), self.node.who().node, &place) {
+                return Some(None);
+            }
             match self.node.0.store.merge(&place, &object, known.kind, read.floor) {
                 Err(StoreError::Busy) if until.has_changed().is_ok() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
                 merged => return merged.ok(),
