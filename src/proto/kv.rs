@@ -9,3 +9,4 @@ pub mod key;
 pub mod object;
 pub mod quorum;
 pub mod rows;
+pub mod strong;

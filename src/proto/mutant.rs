@@ -54,6 +54,22 @@ pub enum Mutant {
     CopyInTheOldEpoch,
     /// A node that lost its disk serves after merging one other owner.
     RefillFromOneOwner,
+    /// A proposer counts an owner that has promised a higher ballot.
+    CountAnyAccept,
+    /// A read in one round counts an owner that has promised a higher ballot.
+    ReadIgnoresPromise,
+    /// A proposal that changes nothing is answered after its first round.
+    RefuseWithoutAccept,
+    /// The purge floor is checked only where nothing is held.
+    FloorOnlyWhereEmpty,
+    /// The promise of a purged key binds nobody.
+    PurgeForgetsPromise,
+    /// A new or refilled owner takes values without their promises.
+    RefillWithoutPromise,
+    /// An owner answers with a promise that it has not synced.
+    UnsyncedPromise,
+    /// A request is applied again although an earlier proposal of it may have taken effect.
+    RetryBlindly,
 }
 
 #[cfg(not(feature = "mutants"))]

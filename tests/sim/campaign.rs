@@ -35,6 +35,7 @@ pub struct Campaign {
     pub cached: u64,
     /// Entries that receivers got.
     pub delivered: u64,
+    is_strong: bool,
 }
 
 impl Campaign {
@@ -64,7 +65,7 @@ impl Campaign {
 
     /// Runs of one plan, from its seed on.
     pub fn like(plan: &Plan, count: u64) -> Self {
-        let (mut campaign, from) = (Self::default(), plan.seed);
+        let (mut campaign, from) = (Self { is_strong: plan.strong, ..Self::default() }, plan.seed);
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
         for seed in seeds {
@@ -124,7 +125,9 @@ impl Campaign {
             text += &format!("; {} log entries delivered", self.delivered);
         }
         if let Some((seed, report)) = &self.violation {
-            let watched = if self.announced > 0 {
+            let watched = if self.is_strong {
+                " --strong"
+            } else if self.announced > 0 {
                 " --watched"
             } else if self.delivered > 0 {
                 " --sinks"
@@ -178,6 +181,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .into_iter()
         .chain([Mutant::AnnounceBeforeItIsSettled])
         .chain(LOG_MUTANTS)
+        .chain(STRONG_MUTANTS)
         .find(|mutant| format!("{mutant:?}") == name)
 }
 
@@ -189,7 +193,7 @@ pub fn fault_named(name: &str) -> Option<Fault> {
 /// A promise by its name.
 pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
-    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance]
+    [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
         .into_iter()
         .find(|promise| format!("{promise:?}") == name)
 }
@@ -220,4 +224,16 @@ pub const LOG_MUTANTS: [Mutant; 5] = [
     Mutant::TrimTooEarly,
     Mutant::CopyInTheOldEpoch,
     Mutant::RefillFromOneOwner,
+];
+
+/// Those that only a world with strong keys can catch.
+pub const STRONG_MUTANTS: [Mutant; 8] = [
+    Mutant::CountAnyAccept,
+    Mutant::ReadIgnoresPromise,
+    Mutant::RefuseWithoutAccept,
+    Mutant::FloorOnlyWhereEmpty,
+    Mutant::PurgeForgetsPromise,
+    Mutant::RefillWithoutPromise,
+    Mutant::UnsyncedPromise,
+    Mutant::RetryBlindly,
 ];

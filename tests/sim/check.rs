@@ -47,6 +47,8 @@ pub enum Promise {
     Delivered,
     /// The saved progress shows what the receivers have.
     Balance,
+    /// What devices saw of a strong key has one order.
+    Linearizable,
 }
 
 /// A promise that was broken, and how, in words.

@@ -70,6 +70,14 @@ pub struct Faults {
 }
 
 impl Faults {
+    /// With lost disks. A key that vanishes unnoticed would break the promises of an owner, which Paxos does not survive.
+    pub fn draw_for_strong_keys(rng: &mut Rng) -> Self {
+        let mut faults = Self::draw(rng);
+        faults.enabled.retain(|fault| *fault != Fault::Vanish);
+        faults.enabled.extend((faults.enabled.is_empty() || rng.chance(600_000)).then_some(Fault::LostDisk));
+        faults
+    }
+
     /// For a world with sinks. Other numbers may allow a write on one disk, which no log can protect.
     pub fn draw_for_sinks(rng: &mut Rng) -> Self {
         let mut faults = Self::draw(rng);

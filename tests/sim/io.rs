@@ -6,6 +6,7 @@ use crate::check::{Promise, Reference, Violation};
 use crate::control::{Change, Log};
 use crate::disk::KeyId;
 use crate::faults::Faults;
+use crate::history::Histories;
 use crate::log::ChangeLog;
 use crate::net::{Fate, Host, Net};
 use crate::queue::{Queue, Us};
@@ -133,6 +134,8 @@ pub struct Io {
     pub cached: u64,
     /// Empty in a world without sinks.
     pub changes: ChangeLog,
+    /// Empty in a world without strong keys.
+    pub strong: Histories,
     /// When the last comparison began.
     pub compared_at: Us,
     /// When the tombstone of a key was last removed.
@@ -185,6 +188,7 @@ impl Io {
             announced: 0,
             cached: 0,
             changes: ChangeLog::default(),
+            strong: Histories::default(),
             looks_for: None,
             old_view_until: vec![0; hosts],
             events: 0,
@@ -225,7 +229,16 @@ impl Io {
             Fate::Arrives(delay, again) => {
                 // A forward has effects of its own each time: the lanes bring a question once, and nothing else makes it
                 // harmless where the first copy was refused. All other questions may come twice.
-                let once = matches!(&word, Word::Ask { ask: Ask::Forward(..), .. });
+                let once = matches!(&word, Word::Ask { ask: Ask::Forward(..) | Ask::HandOver(..), .. });
+                let may_straggle =
+                    matches!(&word, Word::Ask { ask: Ask::Prepare(..) | Ask::Accept(..) | Ask::Merge(..), .. });
+                let straggles = may_straggle && self.strong.stragglers > 0 && self.rng.chance(self.strong.stragglers);
+                let delay = if straggles {
+                    let most = *self.rng.pick(&[100_000, 1_000_000, 8_000_000]);
+                    self.rng.within(1_000, most)
+                } else {
+                    delay
+                };
                 if let Some(again) = again.filter(|_| !once) {
                     self.queue.after(again, Event::Word { to, life, word: word.clone() });
                 }

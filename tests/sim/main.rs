@@ -1,6 +1,6 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --duels] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
-//! `--sinks` adds a change log and lost disks.
+//! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,7 @@ use ringfort_sim::{Campaign, Plan, fault_named, mutant_named, promise_named};
 fn main() -> ExitCode {
     let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
     let (mut faults, mut looks_for, mut calm, mut watched) = (Vec::new(), None, false, false);
-    let mut sinks = false;
+    let (mut sinks, mut strong, mut duels) = (false, false, false);
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         if argument == "--trace" {
@@ -22,6 +22,14 @@ fn main() -> ExitCode {
         }
         if argument == "--sinks" {
             sinks = true;
+            continue;
+        }
+        if argument == "--strong" {
+            strong = true;
+            continue;
+        }
+        if argument == "--duels" {
+            duels = true;
             continue;
         }
         if argument == "--calm" {
@@ -41,19 +49,30 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --duels, --trace"
             );
             return ExitCode::from(64);
         }
     }
+    if duels {
+        let answered = (from..from + count).map(|seed| ringfort_sim::duel::run(seed, mutant)).sum::<Result<usize, _>>();
+        println!(
+            "{}",
+            answered
+                .as_ref()
+                .map_or_else(String::clone, |answered| format!("{count} duels, {answered} answers checked"))
+        );
+        return verdict(answered.is_ok());
+    }
     let faults = (calm || !faults.is_empty()).then_some(faults);
     if let Some(seed) = seed {
-        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks });
+        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
-    let campaign = Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks }, count);
+    let campaign =
+        Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong }, count);
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

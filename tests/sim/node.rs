@@ -18,6 +18,8 @@ use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::object::{Memory, Stamp};
+use ringfort_proto::kv::strong::cell::Ballot;
+use ringfort_proto::kv::strong::proposer::Input;
 use ringfort_proto::mutant::Mutant;
 
 mod coordinate;
@@ -27,6 +29,7 @@ mod log;
 mod refill;
 mod repair;
 mod replica;
+mod strong;
 pub mod tombstones;
 mod watch;
 
@@ -54,6 +57,8 @@ pub enum Then {
         /// The number that it gave.
         round: u32,
     },
+    /// A promise or an accepted cell is durable.
+    Voted { epoch: u64, to: NodeId, job: u64, place: KeyId, ballot: Ballot, input: Input },
     /// The own copy of a write counts.
     OwnHeld {
         /// The job.
@@ -129,6 +134,7 @@ pub struct Node {
     pub watch: watch::Watch,
     /// What it knows as the sender of a change log.
     sender: log::Sender,
+    proposers: strong::Proposers,
     /// It has lost its disk, and is not whole yet. That survives a crash.
     pub refills: bool,
     /// What it knows of the others' copies.
@@ -178,6 +184,7 @@ impl Node {
             purges: tombstones::Purges::default(),
             watch: watch::Watch::default(),
             sender: log::Sender::default(),
+            proposers: strong::Proposers::default(),
             refills: false,
             repairs: repair::Repairs::default(),
             looked_at: None,
@@ -241,6 +248,7 @@ impl Node {
         io.trace(|| format!("n{} dies, {lost} records lost", self.id));
         self.jobs.clear();
         self.sender = log::Sender::default();
+        self.proposers = strong::Proposers::default();
         self.pulls.clear();
         self.repairs = repair::Repairs::default();
         self.purges = tombstones::Purges::default();
@@ -376,6 +384,9 @@ impl Node {
     fn durable(&mut self, io: &mut Io, then: Then) {
         match then {
             Then::Held { epoch, to, job, place, round } => self.tell_held(io, epoch, to, job, place, round),
+            Then::Voted { epoch, to, job, place, ballot, input } => {
+                self.tell_vote(io, (to, job), epoch, place, ballot, input)
+            }
             Then::OwnHeld { job, round } => self.own_held(io, job, round),
             Then::Pulled { partition, question } => self.pulled(io, partition, question),
             Then::Purged { to } => self.purged(io, to),
@@ -439,7 +450,7 @@ impl Node {
                     return;
                 }
                 let merge = if let Ask::Logged(_, _, merge) = &mut ask { &mut **merge } else { &mut ask };
-                if let Ask::Merge(_, object, _) = merge {
+                if let Ask::Merge(_, object, _) | Ask::Accept(_, object) = merge {
                     Arc::make_mut(object).rebase(steady_ms, self.steady_ms(io));
                 }
                 self.answer(io, from, job, (epoch, floor), ask);
@@ -451,7 +462,9 @@ impl Node {
                 }
                 let mine_ms = self.steady_ms(io);
                 match &mut tell {
-                    Tell::Object(Some(object)) => Arc::make_mut(object).rebase(steady_ms, mine_ms),
+                    Tell::Object(Some(object)) | Tell::Vote(_, Input::Promised(object)) => {
+                        Arc::make_mut(object).rebase(steady_ms, mine_ms)
+                    }
                     Tell::Objects(objects, _) => {
                         objects.iter_mut().for_each(|(_, object)| Arc::make_mut(object).rebase(steady_ms, mine_ms));
                     }
@@ -470,7 +483,10 @@ impl Node {
             }
             Word::Read { client, turn, place, all } => self.read(io, ReplyTo::Client { client, turn }, place, all),
             Word::Write { client, turn, wanted } => self.write(io, ReplyTo::Client { client, turn }, *wanted, None),
-            Word::Found { .. } | Word::Became { .. } => {}
+            Word::Strong { client, turn, place, operation } => {
+                self.strong_request(io, ReplyTo::Client { client, turn }, place, operation)
+            }
+            Word::Found { .. } | Word::Became { .. } | Word::Decided { .. } => {}
         }
     }
 

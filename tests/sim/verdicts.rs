@@ -1,7 +1,10 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
-use ringfort_sim::{ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, run, tasks, yardstick};
+use ringfort_sim::{
+    ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
+    yardstick,
+};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -88,6 +91,14 @@ fn every_mutant_is_caught() {
         | Mutant::TrimTooEarly
         | Mutant::CopyInTheOldEpoch
         | Mutant::RefillFromOneOwner
+        | Mutant::CountAnyAccept
+        | Mutant::ReadIgnoresPromise
+        | Mutant::RefuseWithoutAccept
+        | Mutant::FloorOnlyWhereEmpty
+        | Mutant::PurgeForgetsPromise
+        | Mutant::RefillWithoutPromise
+        | Mutant::UnsyncedPromise
+        | Mutant::RetryBlindly
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
@@ -196,4 +207,37 @@ fn every_mutant_of_the_change_log_is_caught() {
         let plan = Plan { seed, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, 1000).violation.is_some(), "{mutant:?} is not caught");
     }
+}
+
+#[test]
+fn strong_keys_are_linearizable() {
+    let campaign = Campaign::like(&Plan { strong: true, ..Plan::default() }, 40);
+    assert!(
+        campaign.violation.is_none() && campaign.accepted == 40 && campaign.purged > 100,
+        "{}",
+        campaign.in_words()
+    );
+    let answered: usize = (0..1000).map(|seed| duel::run(seed, None).unwrap()).sum();
+    assert!(answered > 40_000, "{answered}");
+}
+
+#[test]
+fn a_crowd_on_one_strong_key_gets_only_definite_answers() {
+    let campaign = Campaign::like(&Plan { strong: true, faults: Some(Vec::new()), ..Plan::default() }, 3);
+    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+}
+
+#[test]
+fn every_mutant_of_strong_keys_is_caught() {
+    assert_eq!(duel::refill_behind_a_promise(None), Ok(2));
+    assert!(duel::refill_behind_a_promise(Some(Mutant::RefillWithoutPromise)).is_err());
+    for mutant in STRONG_MUTANTS.into_iter().filter(|mutant| *mutant != Mutant::RefillWithoutPromise) {
+        assert!((0..20_000).any(|seed| duel::run(seed, Some(mutant)).is_err()), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn a_late_answer_leaves_no_copy_on_a_former_owner() {
+    let report = run(&Plan { seed: 2220, sinks: true, ..Plan::default() });
+    assert!(report.violation.is_none(), "{}", report.in_words());
 }

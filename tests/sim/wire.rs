@@ -10,6 +10,9 @@ use ringfort_proto::cluster::exchange::Root;
 use ringfort_proto::cluster::merkle::{Leaves, Tree};
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::kv::strong::cell::Ballot;
+use ringfort_proto::kv::strong::operation::{Operation, Request};
+use ringfort_proto::kv::strong::proposer::{End, Input};
 use ringfort_proto::watch::feed::{Cursor, Page};
 
 /// A write as a device sends it.
@@ -67,6 +70,12 @@ pub enum Ask {
     Changes(usize, Option<Cursor>),
     /// A merge, with the log entry that the owner must hold too.
     Logged(KeyId, Arc<Object>, Box<Self>),
+    /// Promise this ballot.
+    Prepare(KeyId, Ballot),
+    /// Accept this cell.
+    Accept(KeyId, Arc<Object>),
+    /// Propose this in my place, within so many milliseconds.
+    HandOver(KeyId, Box<Request>, u64),
 }
 
 /// Why a node does not answer a question.
@@ -122,6 +131,10 @@ pub enum Tell {
     Removed,
     /// The answer to a poll.
     Changes(Box<Page>),
+    /// An answer to a proposer.
+    Vote(Ballot, Input),
+    /// A request that was handed over has ended.
+    Decided(Box<End>),
 }
 
 /// Everything that travels.
@@ -188,6 +201,10 @@ pub enum Word {
         /// What.
         wanted: Box<Wanted>,
     },
+    /// A device asks about a strong key.
+    Strong { client: usize, turn: u64, place: KeyId, operation: Operation },
+    /// It gets the answer.
+    Decided { turn: u64, end: Box<End> },
     /// A device gets what it read.
     Found {
         /// Its turn.
@@ -208,7 +225,7 @@ impl Word {
     /// For an answer to a device: its turn.
     pub fn turn(&self) -> Option<u64> {
         match self {
-            Self::Found { turn, .. } | Self::Became { turn, .. } => Some(*turn),
+            Self::Found { turn, .. } | Self::Became { turn, .. } | Self::Decided { turn, .. } => Some(*turn),
             _ => None,
         }
     }

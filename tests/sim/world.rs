@@ -1,5 +1,6 @@
 //! A world: machines, devices, and what befalls them, from a seed to a verdict.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use crate::check::{Promise, Reference, Violation};
@@ -14,9 +15,11 @@ use crate::node::tombstones::MEMORY_MS;
 use crate::queue::Us;
 use crate::rng::Rng;
 use crate::words;
+use ringfort_base::id::OpId;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_proto::cluster::ring::numbers::Numbers;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::mutant::Mutant;
@@ -59,6 +62,8 @@ pub struct Plan {
     pub watched: bool,
     /// Whether the buckets have sinks. Such a world also loses disks, and purges no tombstones.
     pub sinks: bool,
+    /// Whether the buckets are strong. Such a world also loses disks.
+    pub strong: bool,
 }
 
 /// How a run ended.
@@ -116,12 +121,18 @@ pub struct World {
     /// How many machines make the first plan.
     first_machines: usize,
     has_sinks: bool,
+    is_strong: bool,
+    /// What each device asks of a strong key now.
+    wishes: BTreeMap<usize, strong::Wish>,
+    /// The version of each strong key that a device saw last.
+    last_seen: BTreeMap<usize, Option<(OpId, Dot)>>,
 }
 
 mod caches;
 mod devices;
 mod rest;
 mod sinks;
+pub mod strong;
 mod vanish;
 
 /// Runs a world to its end.
@@ -167,11 +178,18 @@ fn buckets() -> Vec<Bucket> {
 impl World {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed);
-        let draw = if plan.sinks { Faults::draw_for_sinks } else { Faults::draw };
+        let draw = if plan.strong {
+            Faults::draw_for_strong_keys
+        } else if plan.sinks {
+            Faults::draw_for_sinks
+        } else {
+            Faults::draw
+        };
         let faults = plan.faults.as_deref().map_or_else(|| draw(&mut rng), Faults::only);
         let moves = faults.enabled().contains(&Fault::Layout);
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
         let mut buckets = buckets();
+        buckets.iter_mut().filter(|_| plan.strong).for_each(|bucket| bucket.kind = Kind::Strong);
         let (partition_of, bucket_of) = keys(buckets.len());
         let kinds: Vec<_> = bucket_of.iter().map(|bucket| buckets[*bucket].kind).collect();
         let first_machines = if moves { 3 } else { hosts };
@@ -207,6 +225,9 @@ impl World {
             gone: BTreeSet::new(),
             first_machines,
             has_sinks: plan.sinks,
+            is_strong: plan.strong,
+            wishes: BTreeMap::new(),
+            last_seen: BTreeMap::new(),
         }
     }
 
@@ -216,6 +237,9 @@ impl World {
     }
 
     fn begin(&mut self) {
+        if self.is_strong {
+            self.begin_strong();
+        }
         for node in &mut self.nodes {
             node.start(&mut self.io);
         }
@@ -336,6 +360,7 @@ impl World {
 
     fn calm(&mut self) {
         self.calm = true;
+        self.io.strong.stragglers = 0;
         self.io.fanout = Fanout::All;
         self.io.trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
@@ -365,6 +390,10 @@ impl World {
             self.ended = true;
             if self.has_sinks {
                 self.io.check(self.check_deliveries());
+            }
+            if self.is_strong {
+                let checked = self.check_histories();
+                self.io.check(checked);
             }
             let checked = self.is_at_rest();
             self.io.check(checked);
@@ -402,6 +431,9 @@ impl World {
             Fault::Pause => self.pause(host),
             Fault::Clock => {
                 self.nodes[host].clock_ms = self.io.rng.below(7_200_000) as i64 - 3_600_000;
+                if self.is_strong {
+                    self.io.faults.hit(Fault::Clock);
+                }
             }
             Fault::Layout => self.other_machines(),
             Fault::Numbers => self.other_numbers(),
@@ -499,12 +531,13 @@ impl World {
     }
 
     fn other_numbers(&mut self) {
-        if self.is_anything_gone() {
+        if self.is_anything_gone() || self.nodes.iter().any(|node| node.refills) {
             return;
         }
         let bucket = self.io.rng.below(self.io.log.last().buckets.len() as u64) as usize;
         let choices = [(1, 1, 1), (3, 2, 2), (3, 3, 1), (5, 3, 3), (5, 4, 2), (2, 2, 1), (4, 3, 2)];
         let (n, r, w) = *self.io.rng.pick(&choices);
+        let (r, w) = if self.is_strong { (n / 2 + 1, n / 2 + 1) } else { (r, w) };
         if self.io.log.last().buckets[bucket].kind == Kind::Lww && 2 * w <= n {
             // Two writes may have no owner in common: then the clocks alone decide, and nothing is promised.
             return;

@@ -150,7 +150,7 @@ impl Keys {
         let deadline_ms = wanted.deadline_ms;
         let Done { context, stamp, acked_by } = self.write(&view, wanted).await?;
         let siblings = match bucket.definition.kind {
-            Kind::Lww => None,
+            Kind::Lww | Kind::Strong => None,
             Kind::Siblings => Box::pin(self.count_siblings(&place, deadline_ms)).await,
         };
         Ok(Receipt {
@@ -301,8 +301,8 @@ impl Keys {
                 }
                 options
             }
-            Kind::Siblings if state.is_empty() => WriteOptions { if_absent: true, ..options },
-            Kind::Siblings => WriteOptions { if_match: Some(vec![state]), ..options },
+            Kind::Siblings | Kind::Strong if state.is_empty() => WriteOptions { if_absent: true, ..options },
+            Kind::Siblings | Kind::Strong => WriteOptions { if_match: Some(vec![state]), ..options },
         };
         self.put(bucket, key, action, options).await
     }

@@ -78,7 +78,8 @@ impl Floor {
     /// sender would adopt the floor and could no longer agree, so one busy key would stop every purge of its partition.
     #[must_use]
     pub fn refuses(self, read_at: u64, holds_key: bool) -> bool {
-        read_at < if holds_key { self.enforced } else { self.current }
+        !(holds_key && Mutant::FloorOnlyWhereEmpty.is_on())
+            && read_at < if holds_key { self.enforced } else { self.current }
     }
 }
 

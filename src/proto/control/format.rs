@@ -58,6 +58,7 @@ impl Command {
             Self::Ordered { command, .. } => command.level(),
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
+                Kind::Strong => Level::ONE,
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,

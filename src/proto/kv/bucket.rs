@@ -12,6 +12,9 @@ pub enum Kind {
     Siblings,
     /// The one with the higher hybrid stamp stays. For data whose owner writes alone.
     Lww,
+    /// The owners agree on each write: see `kv::strong`. Only the simulator has such buckets, so no input can name it.
+    #[serde(skip_deserializing)]
+    Strong,
 }
 
 /// How much the data matters, for what is dropped first when something must be.

@@ -217,8 +217,8 @@ impl Entry {
             }
         }
         match kind {
-            // The highest stamp stays, whatever was seen.
-            Kind::Lww => object = Object { siblings: object.siblings, ..Object::default() },
+            // The highest stamp or ballot stays, whatever was seen.
+            Kind::Lww | Kind::Strong => object = Object { siblings: object.siblings, ..Object::default() },
             Kind::Siblings => {
                 // That there is an answer counts for which operations are forgotten first; what it is does not.
                 for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {

@@ -67,7 +67,7 @@ impl Node {
         let misses = |seen: &Context| here.is_none_or(|here| !here.context.includes(seen));
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
-            Kind::Lww => wanted.keyed,
+            Kind::Lww | Kind::Strong => wanted.keyed,
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
@@ -279,6 +279,9 @@ impl Node {
                     _ => {}
                 }
             }
+            Some(Work::Propose { .. } | Work::Glance { .. } | Work::HandOver { .. }) => {
+                self.told_strong(io, job, Some((from, floor, tell)))
+            }
             Some(_) if matches!(tell, Tell::Refused(Why::BelowFloor)) => self.send_again(io, job, from, floor),
             Some(_) => self.feed(io, job, from, &tell),
             None => {}
@@ -337,6 +340,9 @@ impl Node {
             Work::Write { core, .. } | Work::Own { core, .. } => core.handle_timeout(now_ms),
             Work::Read { core, .. } => core.handle_timeout(now_ms),
             Work::Forward { core, .. } => core.handle_timeout(now_ms),
+            Work::Propose { .. } | Work::Glance { .. } | Work::HandOver { .. } => {
+                return self.told_strong(io, id, None);
+            }
             _ => {}
         }
         self.drive(io, id);
@@ -629,7 +635,7 @@ impl Node {
         }
     }
 
-    fn answer_client(&mut self, io: &mut Io, client: usize, word: Word) {
+    pub(super) fn answer_client(&mut self, io: &mut Io, client: usize, word: Word) {
         if self.lives_on(io) {
             let (to, delay) = (io.lives.len() + client, io.rng.within(50, 500));
             io.queue.after(delay, Event::Word { to, life: 0, word });

@@ -1,6 +1,7 @@
 //! A node that becomes an owner: it merges its partitions from the old ones; and one that is no owner any more forgets.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::control::View;
 use crate::disk::{KeyId, Record};
@@ -14,6 +15,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::handoff::{Effect, Here, Pull};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::mutant::Mutant;
 
 /// A partition on its way here.
@@ -121,6 +123,12 @@ impl Node {
                 let view = self.view(io);
                 for (place, object) in objects {
                     let kind = view.buckets[io.bucket_of[usize::from(place)]].kind;
+                    let object = if Mutant::RefillWithoutPromise.is_on() {
+                        let cell = Cell::of(Some(&object));
+                        Arc::new(Cell { promised: cell.accepted, ..cell }.into_object())
+                    } else {
+                        object
+                    };
                     if !self.merge_for(io, place, &object, (kind, floor), Then::Pulled { partition, question }) {
                         return self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
                     }

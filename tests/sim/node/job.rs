@@ -9,6 +9,9 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::strong::operation::Request;
+use ringfort_proto::kv::strong::proposer::Proposer;
+use ringfort_proto::kv::strong::read::Glance;
 use ringfort_proto::log::entry::SinkId;
 use ringfort_proto::watch::feed::Cursor;
 
@@ -118,6 +121,12 @@ pub enum Work {
     },
     /// The change log writes an object of its own.
     Own { core: Box<Write>, place: KeyId, purpose: Purpose, epoch: u64 },
+    /// The proposer of a strong key.
+    Propose { core: Box<Proposer<ReplyTo>>, place: KeyId },
+    /// The read of a strong key in one round.
+    Glance { core: Glance, place: KeyId, deadline_ms: u64 },
+    /// A request that another node proposes.
+    HandOver { place: KeyId, request: Request, deadline_ms: u64 },
     /// A poll of an owner's feed.
     Poll { bucket: usize, after: Option<Cursor> },
     /// A question about tombstones.
@@ -176,6 +185,9 @@ impl Job {
             Work::Write { core, .. } | Work::Own { core, .. } => core.poll_timeout(),
             Work::Read { core, .. } => core.poll_timeout(),
             Work::Forward { core, .. } => core.poll_timeout(),
+            Work::Propose { core, .. } => core.poll_timeout(),
+            Work::Glance { core, .. } => Some(core.until_ms()),
+            Work::HandOver { deadline_ms, .. } => Some(*deadline_ms),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp, merge};
+use ringfort_proto::kv::strong::cell;
 use ringfort_proto::mutant::Mutant;
 
 /// Objects in one page of a partition: few, so that a page is something that can fail in the middle.
@@ -28,6 +29,23 @@ impl Node {
         let Some(partition) = partition_of(io, &ask) else { return self.answer_comparison(io, from, job, ask) };
         let view = self.view(io);
         let assignment = Self::assignment(&view, partition);
+        match ask {
+            Ask::Prepare(place, ballot) => return self.vote(io, (from, job), (epoch, floor), place, ballot, None),
+            Ask::Accept(place, proposal) => {
+                return self.vote(
+                    io,
+                    (from, job),
+                    (epoch, floor),
+                    place,
+                    cell::ballots(Some(&proposal)).1,
+                    Some(proposal),
+                );
+            }
+            Ask::HandOver(place, request, left_ms) => {
+                return self.take_over(io, ReplyTo::Node { node: from, job }, place, *request, left_ms);
+            }
+            _ => {}
+        }
         if assignment.is_over(epoch) {
             return self.tell(io, from, job, Tell::Refused(Why::Stale));
         }
@@ -84,6 +102,7 @@ impl Node {
                 let mine = self.floors_of(partition);
                 self.tell_at(io, from, job, mine, Tell::Objects(objects, false));
             }
+            Ask::Prepare(..) | Ask::Accept(..) | Ask::HandOver(..) => {}
             Ask::Changes(..) | Ask::Roots(_) | Ask::Leaves(_) | Ask::PageOfLeaves(..) | Ask::DigestsOf(..) => {
                 self.answer_comparison(io, from, job, ask);
             }
@@ -105,7 +124,11 @@ impl Node {
         }
         let held = self.disk.newest.objects[usize::from(place)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
-        let record = if held.is_some_and(|held| **held == merged) {
+        // An answer may come after this node has given the key up. Nothing would remove that copy.
+        let (view, number) = (self.view(io), usize::from(place));
+        let is_given_up = !matches!(then, Then::Held { .. })
+            && view.layout.may_forget(self.id, io.partition_of[number], view.buckets[io.bucket_of[number]].numbers);
+        let record = if is_given_up || held.is_some_and(|held| **held == merged) {
             Record::Barrier
         } else {
             Record::Object(place, Arc::new(merged))
@@ -121,7 +144,7 @@ impl Node {
         true
     }
 
-    fn is_below_floor(&self, io: &Io, place: KeyId, floor: u64) -> bool {
+    pub(super) fn is_below_floor(&self, io: &Io, place: KeyId, floor: u64) -> bool {
         let holds_key = self.disk.newest.objects[usize::from(place)].is_some();
         self.floors.get(&io.partition_of[usize::from(place)]).is_some_and(|own| own.refuses(floor, holds_key))
     }
@@ -201,7 +224,13 @@ impl Node {
 pub(super) fn partition_of(io: &Io, ask: &Ask) -> Option<PartitionId> {
     let of = |place: KeyId| io.partition_of[usize::from(place)];
     Some(match ask {
-        Ask::Logged(place, ..) | Ask::Merge(place, _, _) | Ask::Digest(place) | Ask::Object(place) => of(*place),
+        Ask::Prepare(place, _)
+        | Ask::Accept(place, _)
+        | Ask::HandOver(place, ..)
+        | Ask::Logged(place, ..)
+        | Ask::Merge(place, _, _)
+        | Ask::Digest(place)
+        | Ask::Object(place) => of(*place),
         Ask::Forward(wanted, _) => of(wanted.place),
         Ask::PageOfObjects(partition, _)
         | Ask::PageOfDigests(partition, _)

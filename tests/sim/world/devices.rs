@@ -26,6 +26,9 @@ impl World {
         if self.clients[client].turn != turn {
             return;
         }
+        if self.is_strong {
+            return self.strong_turn(client);
+        }
         if self.clients[client].doing.is_some() {
             if let Some(doing) = &mut self.clients[client].doing {
                 doing.perhaps_done = true;
@@ -139,7 +142,7 @@ impl World {
     }
 
     /// On to something else, after a while.
-    fn done(&mut self, client: usize) {
+    pub(super) fn done(&mut self, client: usize) {
         let device = &mut self.clients[client];
         device.doing = None;
         device.turn += 1;
@@ -152,6 +155,11 @@ impl World {
     pub(super) fn client_word(&mut self, client: usize, word: Word) {
         let now = self.io.queue.now();
         let (turn, device) = (word.turn(), &mut self.clients[client]);
+        if let Word::Decided { turn, end } = word {
+            return if device.turn == turn {
+                self.strong_end(client, *end)
+            };
+        }
         let Some(doing) = device.doing.clone().filter(|_| Some(device.turn) == turn) else { return };
         match word {
             Word::Found { found: Ok(found), .. } => {

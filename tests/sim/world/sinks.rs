@@ -8,6 +8,7 @@ use crate::faults::Fault;
 use crate::io::Event;
 use crate::log::{About, Entry, SINKS, progress_in};
 use crate::net::Host;
+use crate::node::Node;
 use crate::world::{ROUGH, World};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::log::progress::Outcome;
@@ -31,7 +32,9 @@ impl World {
         let is_whole = |of: &Assignment| {
             of.lists().all(|list| list.owners.len() >= 3) && of.now.synced.len() == of.now.owners.len()
         };
-        let is_safe = !self.nodes.iter().any(|node| node.refills)
+        let has_copies = self.io.log.last().buckets.iter().all(|it| it.numbers.old.is_none() && it.numbers.now.n >= 3);
+        let is_safe = has_copies
+            && !self.nodes.iter().any(|node| node.refills)
             && layout.assignments().all(|(_, assignment)| is_whole(assignment));
         if is_safe && self.io.lives[host].1 && layout.lists(self.nodes[host].id) {
             self.io.trace(|| format!("n{} loses its disk", self.nodes[host].id));
@@ -90,7 +93,9 @@ impl World {
         }
         let kept = log.entries.iter().find(|(place, entry)| !entry.is_poison(SINKS[0]) && copies(**place).count() > 0);
         kept.map_or(Ok(()), |(place, _)| {
-            broken(Promise::Well, format!("entry k{place} is delivered, and still takes space"))
+            let holds = |node: &&Node| node.disk.durable.objects[usize::from(*place)].is_some();
+            let holders: Vec<_> = self.nodes.iter().filter(holds).map(|node| node.id.0).collect();
+            broken(Promise::Well, format!("entry k{place} is delivered, and still takes space on {holders:?}"))
         })
     }
 }

@@ -157,7 +157,7 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
-        Kind::Lww => Vec::new(),
+        Kind::Lww | Kind::Strong => Vec::new(),
         Kind::Siblings => {
             let is_read = |sibling: &&Sibling| copies(&old.ops, sibling.dot).iter().any(|dot| read.covers(*dot));
             old.siblings.iter().filter(|sibling| !is_read(sibling)).cloned().collect()
@@ -214,7 +214,11 @@ fn digest(update: &Update) -> u64 {
         // A random id is never reused by anyone but us: no need to hash a megabyte.
         return 0;
     }
-    match &update.action {
+    digest_of(&update.action)
+}
+
+pub(crate) fn digest_of(action: &Action) -> u64 {
+    match action {
         Action::Put { content_type, body, ttl_ms } => {
             let ttl = ttl_ms.unwrap_or(0).to_le_bytes();
             let len = u64::try_from(content_type.len()).unwrap_or(u64::MAX).to_le_bytes();

@@ -9,6 +9,7 @@
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, SeenOp, Sibling};
+use crate::kv::strong::cell;
 use crate::mutant::Mutant;
 use ringfort_base::id::OpId;
 use ringfort_base::limits::RANDOM_OPS_MAX;
@@ -35,6 +36,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
         }
+        Kind::Strong => return cell::merge(a, b),
         Kind::Siblings => concurrent(a, b, &ops),
     };
     if Mutant::MergeDropsASibling.is_on() {

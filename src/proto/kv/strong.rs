@@ -1,0 +1,48 @@
+//! Keys of a `strong` bucket are linearizable. Each key is its own instance of CASPaxos (Rystsov 2018), so there is no leader
+//! and no log. Only the simulator drives these cores (`tests/sim/node/strong.rs`).
+//!
+//! 1. A [`proposer`] asks the owners to promise a new ballot, and takes the state with the highest accepted ballot.
+//! 2. It applies its [`operation`]s to that state and has the owners accept the result, also if nothing changed.
+//! 3. Both rounds need a majority of every list of owners, and the first one also of the synced owners. Both use one epoch and
+//!    one purge floor, which the driver sends along; an owner refuses older ones, and answers only what is durable.
+//! 4. A [`read`] needs one round if such a majority holds the same accepted ballot and has promised nothing since.
+//!
+//! What an owner holds is a [`cell`], stored as an ordinary object. Its merge takes the higher of each ballot, so hints,
+//! repair, handoff and refill move promises and values alike.
+
+pub mod cell;
+pub mod operation;
+pub mod proposer;
+pub mod read;
+
+use crate::kv::quorum::{Owners, Quorum, owners_of};
+use ringfort_base::id::NodeId;
+
+/// Who must answer, in one epoch.
+#[derive(Debug, Clone)]
+pub struct Rules {
+    /// A majority of each list of owners.
+    pub writes: Vec<Quorum>,
+    /// Of the owners that hold all that was accepted before their list came.
+    pub reads: Quorum,
+}
+
+impl Rules {
+    #[must_use]
+    pub fn owners(&self) -> Owners {
+        owners_of(&self.writes)
+    }
+
+    fn can_accept(&self, by: &[NodeId]) -> bool {
+        self.writes.iter().all(|rule| rule.is_met(by, 0))
+    }
+
+    fn can_read(&self, by: &[NodeId]) -> bool {
+        self.can_accept(by) && self.reads.is_met(by, 0)
+    }
+
+    /// The owners that are left without these.
+    fn without(&self, gone: &[NodeId]) -> Owners {
+        self.owners().into_iter().filter(|owner| !gone.contains(owner)).collect()
+    }
+}

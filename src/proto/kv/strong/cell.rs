@@ -1,0 +1,116 @@
+//! What an owner holds of a strong key, and how it answers a proposer. A cell is stored as an object:
+//!
+//! ```text
+//! siblings = [promised ballot] [accepted ballot, with `forgotten` as its expiry] [the value, if there is one]
+//! ```
+//! The ballots are tombstones. So the object's fingerprint covers both, its top stamp covers the promise, its ETag names only
+//! the value, and a cell without a value can be purged.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::causal::{Actor, Context, Dot};
+use crate::kv::object::{Content, Object, SeenOp, Sibling, Stamp};
+use crate::mutant::Mutant;
+use ringfort_base::id::{Incarnation, NodeId};
+
+/// No two proposals have the same one, because no dot is used twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Ballot {
+    pub stamp: Stamp,
+    pub dot: Dot,
+}
+
+impl Ballot {
+    pub const ZERO: Self = Self {
+        stamp: Stamp(0),
+        dot: Dot { actor: Actor { node: NodeId(0), incarnation: Incarnation(0) }, counter: 0 },
+    };
+
+    fn of(sibling: Option<&Sibling>) -> Self {
+        sibling.map_or(Self::ZERO, |sibling| Self { stamp: sibling.stamp, dot: sibling.dot })
+    }
+
+    fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
+        Sibling { dot: self.dot, stamp: self.stamp, expires_ms, content: Content::Tombstone }
+    }
+}
+
+/// What the owners agree on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct State {
+    /// It keeps the dot and stamp of its write, however often it is accepted again.
+    pub value: Option<Sibling>,
+    /// The last proposal of each recent proposer, and the operations that clients named. The oldest comes first.
+    pub ops: Vec<SeenOp>,
+    /// A proposal up to this stamp may have taken effect without being among `ops`.
+    pub forgotten: Stamp,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cell {
+    pub promised: Ballot,
+    pub accepted: Ballot,
+    pub state: State,
+}
+
+/// The ballot that an object has promised, and the one that it has accepted.
+#[must_use]
+pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
+    let siblings = object.map_or(&[][..], |object| &object.siblings);
+    (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
+}
+
+impl Cell {
+    #[must_use]
+    pub fn of(object: Option<&Object>) -> Self {
+        let ((promised, accepted), siblings) = (ballots(object), object.map_or(&[][..], |object| &object.siblings));
+        let forgotten = Stamp(siblings.get(1).and_then(|accepted| accepted.expires_ms).unwrap_or(0));
+        let ops = object.map(|object| object.ops.clone()).unwrap_or_default();
+        Self { promised, accepted, state: State { value: siblings.get(2).cloned(), ops, forgotten } }
+    }
+
+    #[must_use]
+    pub fn into_object(self) -> Object {
+        let State { value, ops, forgotten } = self.state;
+        let ballots = [self.promised.as_sibling(None), self.accepted.as_sibling(Some(forgotten.0))];
+        Object { context: Context::new(), siblings: ballots.into_iter().chain(value).collect(), ops }
+    }
+}
+
+/// Two owners' cells as one. A state that comes this way under a higher promise is still one that its ballot proposed, and
+/// Paxos allows every later proposer to take it.
+#[must_use]
+pub fn merge(a: &Object, b: &Object) -> Object {
+    let ((promised_a, accepted_a), (promised_b, accepted_b)) = (ballots(Some(a)), ballots(Some(b)));
+    let mut cell = Cell::of(Some(if accepted_b > accepted_a { b } else { a }));
+    if accepted_a == accepted_b {
+        cell.state.forgotten = cell.state.forgotten.max(Cell::of(Some(b)).state.forgotten);
+    }
+    Cell { promised: promised_a.max(promised_b), ..cell }.into_object()
+}
+
+/// An owner's part in the first round: the object to store and to answer with. `purged` is the highest stamp of the cells that
+/// were purged in the partition. Their promises still bind, because another owner may not have removed its copy yet.
+///
+/// # Errors
+/// The stamp that a ballot must exceed.
+pub fn promise(held: Option<&Object>, ballot: Ballot, purged: Option<Stamp>) -> Result<Object, Stamp> {
+    let mut cell = Cell::of(held);
+    let binding = purged.filter(|_| !Mutant::PurgeForgetsPromise.is_on());
+    if ballot < cell.promised || Some(ballot.stamp) <= binding {
+        return Err(cell.promised.stamp.max(purged.unwrap_or(Stamp(0))));
+    }
+    if cell.accepted == Ballot::ZERO {
+        cell.state.forgotten = cell.state.forgotten.max(purged.unwrap_or(Stamp(0)));
+    }
+    Ok(Cell { promised: ballot, ..cell }.into_object())
+}
+
+/// An owner's part in the second round: whether to store the proposal.
+///
+/// # Errors
+/// The stamp that a ballot must exceed.
+pub fn accept(held: Option<&Object>, proposal: &Object) -> Result<(), Stamp> {
+    let (promised, _) = ballots(held);
+    if ballots(Some(proposal)).1 < promised { Err(promised.stamp) } else { Ok(()) }
+}

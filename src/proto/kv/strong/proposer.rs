@@ -1,0 +1,280 @@
+//! Proposes the requests that one node has for one strong key. They queue, and each proposal takes all that wait.
+//!
+//! Any node may propose, so a dead node delays no other. But proposers that meet on one key only defeat each other. So one
+//! that meets a rival hands its requests over to the key's first live owner, which keeps trying.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::Rules;
+use super::cell::{Ballot, Cell};
+use super::operation::{Keeping, Outcome, Past, Request};
+use crate::kv::causal::Dot;
+use crate::kv::object::{Object, Stamp};
+use crate::kv::quorum::Owners;
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
+
+/// Requests in one proposal. The driver reserves so many dots for each.
+pub const BATCH_MAX: u64 = 64;
+/// For the answers of one round. It doubles while proposals fail, because the disks may be slow.
+const FIRST_PATIENCE_MS: u64 = 250;
+/// After too few owners answered.
+const PAUSE_MS: u64 = 20;
+const PAUSE_MS_MAX: u64 = 160;
+
+/// What the driver gives a new proposal.
+#[derive(Debug, Clone)]
+pub struct Start {
+    pub rules: Rules,
+    /// The first of [`BATCH_MAX`] dots that the node has never used.
+    pub dot: Dot,
+    pub wall_ms: u64,
+    /// The highest stamp that this node has promised or purged, which saves a rejection.
+    pub above: Option<Stamp>,
+    pub keeping: Keeping,
+}
+
+/// An owner's answer.
+#[derive(Debug, Clone)]
+pub enum Input {
+    /// What it holds durably with the promise.
+    Promised(Arc<Object>),
+    Accepted,
+    /// It has promised this stamp to another proposer.
+    Rejected(Stamp),
+    /// It cannot be reached or cannot store.
+    Failed,
+    /// It knows a newer epoch or floor. The driver catches up before the next proposal.
+    Outdated,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum End {
+    Done(Outcome),
+    /// It has had no effect, and will have none.
+    Failed,
+    Unknown,
+}
+
+/// `T` tells the driver who waits for a request.
+#[derive(Debug)]
+pub enum Effect<T> {
+    /// Call [`Proposer::start`].
+    Start,
+    Prepare {
+        to: Owners,
+        ballot: Ballot,
+    },
+    Accept {
+        to: Owners,
+        ballot: Ballot,
+        proposal: Arc<Object>,
+    },
+    /// Send it to the first live owner, once. If that is this node, or it certainly did not arrive, push it again to stay.
+    HandOver {
+        ticket: T,
+        request: Request,
+        deadline_ms: u64,
+    },
+    End(T, End),
+}
+
+#[derive(Debug)]
+struct Waiting<T> {
+    ticket: T,
+    request: Request,
+    deadline_ms: u64,
+    /// It is not handed over.
+    stays: bool,
+    /// How it ends if the present proposal is accepted.
+    proposed: Option<End>,
+}
+
+#[derive(Debug)]
+struct Proposal {
+    start: Start,
+    ballot: Ballot,
+    /// In the first round: the cell with the highest accepted ballot so far. None in the second.
+    best: Option<Cell>,
+    agreed: Owners,
+    failed: Owners,
+    began_ms: u64,
+}
+
+#[derive(Debug)]
+pub struct Proposer<T> {
+    queue: VecDeque<Waiting<T>>,
+    proposal: Option<Proposal>,
+    /// When the present round or pause ends. None while it is idle or waits for a start.
+    until_ms: Option<u64>,
+    is_starting: bool,
+    /// The highest stamp that it has used or met.
+    highest: Stamp,
+    /// Proposals that failed since the last that did not.
+    failures: u32,
+    effects: VecDeque<Effect<T>>,
+}
+
+impl<T> Default for Proposer<T> {
+    fn default() -> Self {
+        let (queue, effects) = Default::default();
+        Self { queue, proposal: None, until_ms: None, is_starting: false, highest: Stamp(0), failures: 0, effects }
+    }
+}
+
+impl<T> Proposer<T> {
+    pub fn push(&mut self, ticket: T, request: Request, deadline_ms: u64, stays: bool) {
+        self.queue.push_back(Waiting { ticket, request, deadline_ms, stays, proposed: None });
+        self.go_on();
+    }
+
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    fn go_on(&mut self) {
+        if !self.queue.is_empty() && self.until_ms.is_none() && !self.is_starting {
+            self.is_starting = true;
+            self.effects.push_back(Effect::Start);
+        }
+    }
+
+    /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of this moment.
+    pub fn start(&mut self, start: Start, now_ms: u64) {
+        let tried = self.queue.iter().flat_map(|waiting| &waiting.request.tried).map(|(ballot, _)| ballot.stamp);
+        self.highest = Stamp::after(start.wall_ms, tried.chain(start.above).chain([self.highest]).max());
+        let ballot = Ballot { stamp: self.highest, dot: start.dot };
+        self.effects.push_back(Effect::Prepare { to: start.rules.owners(), ballot });
+        let (agreed, failed) = Default::default();
+        self.proposal = Some(Proposal { start, ballot, best: Some(Cell::of(None)), agreed, failed, began_ms: now_ms });
+        self.is_starting = false;
+        self.begin_round(now_ms);
+    }
+
+    fn begin_round(&mut self, now_ms: u64) {
+        self.until_ms = Some(now_ms + (FIRST_PATIENCE_MS << self.failures.min(3)));
+    }
+
+    /// Takes an owner's answer to a message of this ballot.
+    pub fn handle(&mut self, from: NodeId, ballot: Ballot, input: Input, now_ms: u64) {
+        let Some(proposal) = self.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else { return };
+        match (input, &mut proposal.best) {
+            (Input::Promised(object), Some(best)) => {
+                let cell = Cell::of(Some(&object));
+                let forgotten = cell.state.forgotten.max(best.state.forgotten);
+                if cell.accepted > best.accepted {
+                    *best = cell;
+                } else if best.accepted == Ballot::ZERO {
+                    best.state.forgotten = forgotten;
+                }
+                proposal.agreed.push(from);
+            }
+            (Input::Accepted, None) => proposal.agreed.push(from),
+            (Input::Rejected(_), None) if Mutant::CountAnyAccept.is_on() => proposal.agreed.push(from),
+            (Input::Promised(_), None) | (Input::Accepted, Some(_)) => return,
+            (Input::Rejected(stamp), _) => return self.meet_rival(stamp, now_ms),
+            (Input::Outdated, _) => return self.give_up(1, now_ms),
+            (Input::Failed, _) => proposal.failed.push(from),
+        }
+        let (rules, is_first) = (&proposal.start.rules, proposal.best.is_some());
+        let is_enough = |owners: &[NodeId]| if is_first { rules.can_read(owners) } else { rules.can_accept(owners) };
+        match (is_enough(&proposal.agreed), is_enough(&rules.without(&proposal.failed))) {
+            (true, _) if is_first => self.propose(now_ms),
+            (true, _) => self.finish(),
+            (false, false) => self.give_up(PAUSE_MS, now_ms),
+            (false, true) => {}
+        }
+    }
+
+    /// Applies the waiting requests to the state that the first round has found, and begins the second.
+    fn propose(&mut self, now_ms: u64) {
+        let Some(Proposal { start, ballot, best, agreed, .. }) = &mut self.proposal else { return };
+        let (Some(Cell { mut state, .. }), ballot) = (best.take(), *ballot) else { return };
+        let (found, mut is_changed) = (state.clone(), false);
+        // A request that came with a higher ballot waits: that one could still take effect after this proposal.
+        let ready =
+            self.queue.iter_mut().filter(|waiting| waiting.request.tried.iter().all(|(tried, _)| *tried < ballot));
+        for (nth, Waiting { request, proposed, .. }) in (0..BATCH_MAX).zip(ready) {
+            let dot = Dot { counter: ballot.dot.counter + nth, ..ballot.dot };
+            let (outcome, changes) = match found.past_of(request) {
+                Past::NoEffect => state.apply(&request.operation, dot, ballot.stamp, start.keeping),
+                Past::TookEffect(outcome) => (outcome, true),
+                Past::Unknown => {
+                    *proposed = Some(End::Unknown);
+                    continue;
+                }
+            };
+            is_changed |= changes;
+            request.tried.extend(changes.then(|| (ballot, outcome.clone())));
+            *proposed = Some(End::Done(outcome));
+        }
+        if is_changed {
+            state.note(ballot, start.keeping);
+        } else if Mutant::RefuseWithoutAccept.is_on() {
+            return self.finish();
+        }
+        agreed.clear();
+        let proposal = Arc::new(Cell { promised: ballot, accepted: ballot, state }.into_object());
+        self.effects.push_back(Effect::Accept { to: start.rules.owners(), ballot, proposal });
+        self.begin_round(now_ms);
+    }
+
+    fn take_out(&mut self, leaves: impl Fn(&Waiting<T>) -> bool, effect: impl Fn(Waiting<T>) -> Effect<T>) {
+        if self.queue.iter().any(&leaves) {
+            let (gone, left): (VecDeque<_>, _) = std::mem::take(&mut self.queue).into_iter().partition(leaves);
+            self.queue = left;
+            self.effects.extend(gone.into_iter().map(effect));
+        }
+    }
+
+    fn finish(&mut self) {
+        self.take_out(|it| it.proposed.is_some(), |it| Effect::End(it.ticket, it.proposed.unwrap_or(End::Unknown)));
+        (self.proposal, self.until_ms, self.failures) = (None, None, 0);
+        self.go_on();
+    }
+
+    fn meet_rival(&mut self, stamp: Stamp, now_ms: u64) {
+        self.highest = self.highest.max(stamp);
+        let took_ms = self.proposal.as_ref().map_or(0, |proposal| now_ms.saturating_sub(proposal.began_ms));
+        // The rival needs about as long as this proposal took. At first it may be only an old promise.
+        self.give_up(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
+        self.take_out(
+            |it| !it.stays,
+            |it| Effect::HandOver { ticket: it.ticket, request: it.request, deadline_ms: it.deadline_ms },
+        );
+    }
+
+    /// Ends the proposal. The next one follows after a random pause, which grows with the failures.
+    fn give_up(&mut self, pause_ms: u64, now_ms: u64) {
+        let Some(Proposal { ballot, .. }) = self.proposal.take() else { return };
+        self.queue.iter_mut().for_each(|waiting| waiting.proposed = None);
+        let seed = [ballot.stamp.0, ballot.dot.actor.node.0, ballot.dot.counter].map(u64::to_le_bytes);
+        let most_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
+        self.until_ms = Some(now_ms + xxhash_rust::xxh3::xxh3_64(seed.as_flattened()) % (most_ms + 1));
+        self.failures += 1;
+    }
+
+    /// None while it has nothing to wait for. With no effect left, the driver may then drop it.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<u64> {
+        let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
+        Some(self.until_ms.map_or(first_deadline, |until| until.min(first_deadline)))
+    }
+
+    pub fn handle_timeout(&mut self, now_ms: u64) {
+        let end =
+            |it: Waiting<T>| Effect::End(it.ticket, if it.request.is_untried() { End::Failed } else { End::Unknown });
+        self.take_out(|it| it.deadline_ms <= now_ms, end);
+        if self.until_ms.is_some_and(|until| until <= now_ms) {
+            self.give_up(0, now_ms);
+            self.until_ms = None;
+            self.go_on();
+        }
+    }
+
+    pub fn poll_effect(&mut self) -> Option<Effect<T>> {
+        self.effects.pop_front()
+    }
+}

@@ -1,0 +1,73 @@
+//! The read of a strong key in one round. Owners answer with what is durable. If that leaves a doubt, the read goes through
+//! the [`proposer`](super::proposer), which also ends the doubt for later reads.
+
+use std::sync::Arc;
+
+use super::Rules;
+use super::cell::{Ballot, ballots};
+use crate::kv::object::Object;
+use crate::kv::quorum::Owners;
+use crate::mutant::Mutant;
+use ringfort_base::id::NodeId;
+
+/// For a majority.
+const PATIENCE_MS: u64 = 300;
+/// For further answers, after those of a majority that disagrees.
+const GRACE_MS: u64 = 10;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Chosen(Option<Arc<Object>>),
+    Doubt,
+}
+
+#[derive(Debug)]
+pub struct Glance {
+    rules: Rules,
+    /// Each owner's accepted ballot; none if it has promised a higher one.
+    heard: Vec<(NodeId, Option<Ballot>)>,
+    failed: Owners,
+    until_ms: u64,
+}
+
+impl Glance {
+    /// The driver asks all of [`Rules::owners`].
+    #[must_use]
+    pub fn new(rules: Rules, now_ms: u64) -> Self {
+        Self { rules, heard: Vec::new(), failed: Owners::new(), until_ms: now_ms + PATIENCE_MS }
+    }
+
+    pub fn holds(&mut self, from: NodeId, object: Option<Arc<Object>>, now_ms: u64) -> Option<Verdict> {
+        let (promised, accepted) = ballots(object.as_deref());
+        let settled = (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
+        self.heard.push((from, settled));
+        let agreeing: Owners =
+            self.heard.iter().filter(|(_, it)| *it == Some(accepted)).map(|(owner, _)| *owner).collect();
+        if settled.is_some() && self.rules.can_read(&agreeing) {
+            Some(Verdict::Chosen(object))
+        } else {
+            self.doubt(now_ms)
+        }
+    }
+
+    /// An owner refused, or cannot be reached.
+    pub fn fails(&mut self, from: NodeId, now_ms: u64) -> Option<Verdict> {
+        self.failed.push(from);
+        self.doubt(now_ms)
+    }
+
+    fn doubt(&mut self, now_ms: u64) -> Option<Verdict> {
+        let heard: Owners = self.heard.iter().map(|(owner, _)| *owner).collect();
+        if self.rules.can_read(&heard) {
+            self.until_ms = self.until_ms.min(now_ms + GRACE_MS);
+        }
+        let left = self.rules.without(&self.failed);
+        (left.iter().all(|owner| heard.contains(owner)) || !self.rules.can_read(&left)).then_some(Verdict::Doubt)
+    }
+
+    /// From then on the verdict is [`Verdict::Doubt`].
+    #[must_use]
+    pub fn until_ms(&self) -> u64 {
+        self.until_ms
+    }
+}

@@ -1,0 +1,259 @@
+//! A node with strong keys: it proposes, answers proposers, and reads in one round where it can.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::coordinate::{BUDGET, rule};
+use super::job::Work;
+use super::{Job, Node, ReplyTo, Then};
+use crate::disk::{KeyId, Record};
+use crate::io::{Io, host_of};
+use crate::wire::{Ask, Tell, Word};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::KEYED_OP_TTL;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::kv::strong::Rules;
+use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
+use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request};
+use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
+use ringfort_proto::kv::strong::read::{Glance, Verdict};
+use ringfort_proto::mutant::Mutant;
+
+/// How long a node hands the requests of a key over at once, after it has met a rival there.
+const CONTENDED_MS: u64 = 1000;
+
+/// All of it is in memory, and dies with the process.
+#[derive(Default)]
+pub struct Proposers {
+    jobs: BTreeMap<KeyId, u64>,
+    contended_until_ms: BTreeMap<KeyId, u64>,
+    dots: u64,
+}
+
+impl Node {
+    fn rules(&self, io: &Io, place: KeyId) -> (Rules, u64) {
+        let (view, number) = (self.view(io), usize::from(place));
+        let (assignment, numbers) =
+            (Self::assignment(&view, io.partition_of[number]), view.buckets[io.bucket_of[number]].numbers);
+        (
+            Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) },
+            assignment.epoch,
+        )
+    }
+
+    /// A device's request.
+    pub(super) fn strong_request(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, operation: Operation) {
+        let deadline_ms = io.now_ms() + BUDGET / 1000;
+        if operation != Operation::Read {
+            return self.route(io, reply, place, operation.into(), deadline_ms);
+        }
+        let (rules, epoch) = self.rules(io, place);
+        let (owners, core) = (rules.owners(), Glance::new(rules, io.now_ms()));
+        let job = self.new_job(io, Job { reply, ..Job::new(Work::Glance { core, place, deadline_ms }) });
+        owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(place)));
+    }
+
+    fn route(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, deadline_ms: u64) {
+        if self.proposers.contended_until_ms.get(&place) > Some(&io.now_ms()) {
+            self.hand_over(io, reply, place, request, deadline_ms);
+        } else {
+            self.propose(io, reply, place, (request, deadline_ms), false);
+        }
+    }
+
+    fn propose(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        place: KeyId,
+        (request, deadline_ms): (Request, u64),
+        stays: bool,
+    ) {
+        let id = match self.proposers.jobs.get(&place) {
+            Some(id) => *id,
+            None => self.new_job(io, Job::new(Work::Propose { core: Box::default(), place })),
+        };
+        self.proposers.jobs.insert(place, id);
+        if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
+            core.push(reply, request, deadline_ms, stays);
+        }
+        self.drive_proposer(io, id);
+    }
+
+    fn hand_over(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, deadline_ms: u64) {
+        let (rules, epoch) = self.rules(io, place);
+        let is_live = |owner: &NodeId| io.lives[host_of(*owner)].1 && io.net.is_up(host_of(*owner), self.host);
+        let Some(first) = rules.reads.owners.into_iter().find(is_live).filter(|first| *first != self.id) else {
+            return self.propose(io, reply, place, (request, deadline_ms), true);
+        };
+        io.strong.handed_over += 1;
+        let ask = Ask::HandOver(place, Box::new(request.clone()), deadline_ms.saturating_sub(io.now_ms()));
+        let job = self.new_job(io, Job { reply, ..Job::new(Work::HandOver { place, request, deadline_ms }) });
+        self.ask(io, first, job, epoch, ask);
+    }
+
+    pub(super) fn take_over(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, left_ms: u64) {
+        self.propose(io, reply, place, (request, io.now_ms() + left_ms), true);
+    }
+
+    fn start_of(&mut self, io: &Io, id: u64, place: KeyId) -> Start {
+        let ((rules, epoch), (floor, purged)) =
+            (self.rules(io, place), self.floors_of(io.partition_of[usize::from(place)]));
+        self.jobs.entry(id).and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
+        self.proposers.dots += BATCH_MAX;
+        let promised = cell::ballots(self.disk.newest.objects[usize::from(place)].as_deref()).0.stamp;
+        let name_ms = if io.tombstones { super::tombstones::MEMORY_MS } else { KEYED_OP_TTL.as_millis() as u64 };
+        Start {
+            rules,
+            dot: Dot { actor: self.actor, counter: self.proposers.dots },
+            wall_ms: self.wall_ms(io),
+            above: purged.max(Some(promised)),
+            keeping: Keeping { memory: self.memory(io), proposal_ms: io.strong.proposal_ms, name_ms },
+        }
+    }
+
+    fn drive_proposer(&mut self, io: &mut Io, id: u64) {
+        while let Some(Job { work: Work::Propose { core, place }, epoch, floor, .. }) = self.jobs.get_mut(&id) {
+            let (place, basis) = (*place, (*epoch, *floor));
+            match core.poll_effect() {
+                Some(Effect::Start) => {
+                    let start = self.start_of(io, id, place);
+                    if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
+                        core.start(start, io.now_ms());
+                    }
+                }
+                Some(Effect::Prepare { to, ballot }) => {
+                    to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(place, ballot)));
+                }
+                Some(Effect::Accept { to, proposal, .. }) => {
+                    io.strong.writers.extend(
+                        proposal.siblings.get(2).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
+                    );
+                    io.trace(|| {
+                        format!("n{} proposes for k{place} {}", self.id, crate::words::object(Some(&proposal)))
+                    });
+                    to.into_iter()
+                        .for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Accept(place, Arc::clone(&proposal))));
+                }
+                Some(Effect::HandOver { ticket, request, deadline_ms }) => {
+                    self.proposers.contended_until_ms.insert(place, io.now_ms() + CONTENDED_MS);
+                    self.hand_over(io, ticket, place, request, deadline_ms);
+                }
+                Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, end),
+                None if core.poll_timeout().is_some() => return self.set_timer(io, id),
+                None => {
+                    self.proposers.jobs.remove(&place);
+                    self.jobs.remove(&id);
+                }
+            }
+        }
+    }
+
+    fn end_request(&mut self, io: &mut Io, reply: &ReplyTo, end: End) {
+        match reply {
+            ReplyTo::Node { node, job } => self.tell(io, *node, *job, Tell::Decided(Box::new(end))),
+            ReplyTo::Client { client, turn } => {
+                self.answer_client(io, *client, Word::Decided { turn: *turn, end: Box::new(end) })
+            }
+            _ => {}
+        }
+    }
+
+    /// An answer for a job of this file; none: its time may be over.
+    pub(super) fn told_strong(&mut self, io: &mut Io, id: u64, answer: Option<(NodeId, u64, Tell)>) {
+        let now_ms = io.now_ms();
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let reply = job.reply.clone();
+        match (&mut job.work, answer) {
+            (Work::Propose { core, .. }, None) => core.handle_timeout(now_ms),
+            (Work::Propose { core, place }, Some((from, floor, tell))) => {
+                // An owner that does not serve names no ballot. The patience of the round covers that.
+                let Tell::Vote(ballot, input) = tell else { return };
+                core.handle(from, ballot, input, now_ms);
+                let partition = io.partition_of[usize::from(*place)];
+                self.raise_floor(partition, floor);
+            }
+            (Work::Glance { core, place, deadline_ms }, answer) => {
+                let (place, deadline_ms) = (*place, *deadline_ms);
+                let verdict = match answer {
+                    Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),
+                    Some((from, ..)) => core.fails(from, now_ms),
+                    None => (core.until_ms() <= now_ms).then_some(Verdict::Doubt),
+                };
+                let Some(verdict) = verdict else { return self.set_timer(io, id) };
+                self.jobs.remove(&id);
+                let Verdict::Chosen(object) = verdict else {
+                    return self.route(io, reply, place, Operation::Read.into(), deadline_ms);
+                };
+                io.strong.short_reads += 1;
+                return self.end_request(
+                    io,
+                    &reply,
+                    End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
+                );
+            }
+            (Work::HandOver { place, request, deadline_ms }, answer) => {
+                let (place, again) = (*place, (request.clone(), *deadline_ms));
+                self.jobs.remove(&id);
+                return match answer {
+                    Some((.., Tell::Decided(end))) => self.end_request(io, &reply, *end),
+                    Some(_) => self.propose(io, reply, place, again, true),
+                    None => self.end_request(io, &reply, End::Unknown),
+                };
+            }
+            _ => return,
+        }
+        self.drive_proposer(io, id);
+    }
+
+    /// Answers a proposer: with a proposal in the second round, without one in the first.
+    pub(super) fn vote(
+        &mut self,
+        io: &mut Io,
+        (to, job): (NodeId, u64),
+        (epoch, floor): (u64, u64),
+        place: KeyId,
+        ballot: Ballot,
+        proposal: Option<Arc<Object>>,
+    ) {
+        let partition = io.partition_of[usize::from(place)];
+        let (own_floor, purged) = self.floors_of(partition);
+        if self.rules(io, place).1 > epoch || self.is_below_floor(io, place, floor) {
+            return self.tell_at(io, to, job, (own_floor, purged), Tell::Vote(ballot, Input::Outdated));
+        }
+        let held = self.disk.newest.objects[usize::from(place)].as_deref();
+        let decided: Result<(Arc<Object>, Input), Stamp> = match proposal {
+            Some(proposal) => cell::accept(held, &proposal).map(|()| (proposal, Input::Accepted)),
+            None => cell::promise(held, ballot, purged)
+                .map(Arc::new)
+                .map(|object| (Arc::clone(&object), Input::Promised(object))),
+        };
+        match decided {
+            Err(stamp) => self.tell(io, to, job, Tell::Vote(ballot, Input::Rejected(stamp))),
+            Ok((object, input @ Input::Promised(_))) if Mutant::UnsyncedPromise.is_on() => {
+                self.submit(io, Record::Object(place, object), None);
+                self.tell(io, to, job, Tell::Vote(ballot, input));
+            }
+            Ok((object, input)) => self.submit(
+                io,
+                Record::Object(place, object),
+                Some(Then::Voted { epoch, to, job, place, ballot, input }),
+            ),
+        }
+    }
+
+    /// A vote is durable.
+    pub(super) fn tell_vote(
+        &mut self,
+        io: &mut Io,
+        (to, job): (NodeId, u64),
+        epoch: u64,
+        place: KeyId,
+        ballot: Ballot,
+        input: Input,
+    ) {
+        let is_late = Self::assignment(&self.view(io), io.partition_of[usize::from(place)]).is_too_late(epoch);
+        self.tell(io, to, job, Tell::Vote(ballot, if is_late { Input::Outdated } else { input }));
+    }
+}
