@@ -6,9 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use super::Rules;
 use super::cell::{Ballot, Cell};
-use super::operation::{Keeping, Outcome, Past, Request};
+use super::operation::{Keeping, Operation, Outcome, Past, Request};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
@@ -49,7 +51,8 @@ pub enum Input {
     Outdated,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
     Done(Outcome),
     /// It has had no effect, and will have none.
@@ -196,7 +199,11 @@ impl<T> Proposer<T> {
         // A request that came with a higher ballot waits: that one could still take effect after this proposal.
         let ready =
             self.queue.iter_mut().filter(|waiting| waiting.request.tried.iter().all(|(tried, _)| *tried < ballot));
-        for (nth, Waiting { request, proposed, .. }) in (0..BATCH_MAX).zip(ready) {
+        let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
+        // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
+        // compare-and-set. Reads come last, so that their clients get the newest value.
+        batch.sort_by_cached_key(|(nth, it)| (it.request.operation == Operation::Read, draw(ballot, *nth)));
+        for (nth, Waiting { request, proposed, .. }) in batch {
             let dot = Dot { counter: ballot.dot.counter + nth, ..ballot.dot };
             let (outcome, changes) = match found.past_of(request) {
                 Past::NoEffect => state.apply(&request.operation, dot, ballot.stamp, start.keeping),
@@ -250,9 +257,8 @@ impl<T> Proposer<T> {
     fn give_up(&mut self, pause_ms: u64, now_ms: u64) {
         let Some(Proposal { ballot, .. }) = self.proposal.take() else { return };
         self.queue.iter_mut().for_each(|waiting| waiting.proposed = None);
-        let seed = [ballot.stamp.0, ballot.dot.actor.node.0, ballot.dot.counter].map(u64::to_le_bytes);
         let most_ms = (pause_ms << self.failures.min(6)).min(PAUSE_MS_MAX);
-        self.until_ms = Some(now_ms + xxhash_rust::xxh3::xxh3_64(seed.as_flattened()) % (most_ms + 1));
+        self.until_ms = Some(now_ms + draw(ballot, BATCH_MAX) % (most_ms + 1));
         self.failures += 1;
     }
 
@@ -261,6 +267,11 @@ impl<T> Proposer<T> {
     pub fn poll_timeout(&self) -> Option<u64> {
         let first_deadline = self.queue.iter().map(|waiting| waiting.deadline_ms).min()?;
         Some(self.until_ms.map_or(first_deadline, |until| until.min(first_deadline)))
+    }
+
+    /// Gives requests whose time is over the deadline that `later` names. Call it before [`Self::handle_timeout`].
+    pub fn postpone(&mut self, now_ms: u64, later: impl Fn(&T) -> u64) {
+        self.queue.iter_mut().filter(|it| it.deadline_ms <= now_ms).for_each(|it| it.deadline_ms = later(&it.ticket));
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
@@ -277,4 +288,10 @@ impl<T> Proposer<T> {
     pub fn poll_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
     }
+}
+
+/// A number that looks random, and that a simulation repeats.
+fn draw(ballot: Ballot, nth: u64) -> u64 {
+    let seed = [ballot.stamp.0, ballot.dot.actor.node.0, ballot.dot.counter, nth].map(u64::to_le_bytes);
+    xxhash_rust::xxh3::xxh3_64(seed.as_flattened())
 }
