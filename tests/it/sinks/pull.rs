@@ -114,7 +114,8 @@ async fn the_command_follows_across_a_restart_and_confirms_nothing_that_it_canno
     shop.node.kill();
     shop.node = Node::start(&shop.node.data.clone()).await;
     put(&shop.client, "b", json!(2)).await;
-    let events =
-        eventually("both events", async || Some(files(&shop.dir.path().join("in"))).filter(|it| it.len() >= 2)).await;
+    // The first event comes twice if the kill came before its confirmation was durable.
+    let arrived = async || Some(files(&shop.dir.path().join("in"))).filter(|events| table(events).len() >= 2);
+    let events = eventually("both keys", arrived).await;
     assert_eq!(json!(table(&events)), json!({ "a": [1], "b": 2 }));
 }
