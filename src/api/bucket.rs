@@ -60,7 +60,7 @@ pub(crate) static ROUTES: Routes = Routes {
 };
 
 /// Kinds that are named in the surface and come later.
-const LATER: [&str; 5] = ["counter", "set", "map", "flag", "strong"];
+const LATER: [&str; 4] = ["counter", "set", "map", "flag"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -146,12 +146,17 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
     match kind {
         "siblings" => Ok(Kind::Siblings),
         "lww" => Ok(Kind::Lww),
+        "strong" => Ok(Kind::Strong),
+        "register" => Ok(Kind::Register),
         later if LATER.contains(&later) => {
             let detail = format!("buckets of kind `{later}` come in a later release; nothing was changed");
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         other => {
-            let detail = format!("kind is `{}`; it is siblings or lww; nothing was changed", other.escape_default());
+            let detail = format!(
+                "kind is `{}`; it is siblings, lww, strong or register; nothing was changed",
+                other.escape_default()
+            );
             Err(Problem::unprocessable("out_of_range", detail))
         }
     }
@@ -168,9 +173,9 @@ pub async fn remove(
 }
 
 const SCHEMAS: &str = r#"
-Bucket = { name: bucket_name, kind: "siblings" | "lww", n: replicas, r: replicas, w: replicas, ttl: text | null,
+Bucket = { name: bucket_name, kind: "siblings" | "lww" | "strong" | "register", n: replicas, r: replicas, w: replicas, ttl: text | null,
     class: "losable" | "normal" | "critical", weak: flag, columns: [text] }
-BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww", n?: replicas, r?: replicas,
+BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww" | "strong" | "register", n?: replicas, r?: replicas,
     ttl?: duration | null, w?: replicas }
 Buckets = { buckets: [Bucket] }
 "#;

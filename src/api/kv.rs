@@ -265,7 +265,7 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 }
 
 /// `PUT`.
-pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
+pub async fn write(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
     let options = options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
@@ -277,7 +277,13 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     match node.keys().put(&bucket, key.clone(), action, options).await {
-        Ok(receipt) => Ok(Json(receipt)),
+        Ok(receipt) => {
+            let mut response = Json(&receipt).into_response();
+            if let Some(etag) = &receipt.etag {
+                response.headers_mut().insert(header::ETAG, header_value(etag));
+            }
+            Ok(response)
+        }
         Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) if parts.extensions.get().is_some_and(may_read) => {
             Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
         }
@@ -514,7 +520,7 @@ const SCHEMAS: &str = r#"
 ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64 }; ..1000], next: text | null,
     next_b64?: base64 }
 Receipt = { outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
-    siblings?: count, weak?: flag }
+    siblings?: count, weak?: flag, etag?: text }
 Siblings = { siblings: [{ sibling: count, content_type: text, size: count, at: time, value_b64: base64,
     content_encoding?: text }], context: text }
 "#;

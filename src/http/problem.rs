@@ -255,6 +255,7 @@ fn of_task(error: &TaskError, detail: String) -> Problem {
         TaskError::Conflict { .. } | TaskError::Stale => (StatusCode::CONFLICT, "task_conflict"),
         TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
         TaskError::OldRelease(_) => (StatusCode::CONFLICT, "old_release"),
+        TaskError::LifeOver(_) => (StatusCode::CONFLICT, "life_over"),
         TaskError::Fenced { latest, .. } => {
             let members = Map::from_iter([("fence".to_owned(), (*latest).into())]);
             return Problem { members, ..Problem::new(StatusCode::CONFLICT, "fenced", detail) };

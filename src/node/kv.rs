@@ -1,5 +1,6 @@
 //! The key-value service stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes, `mint` makes
-//! each new version, and the `coordinator` asks the owners of a key. `replica` answers as an owner. Lists, imports, exports
+//! each new version, and the `coordinator` asks the owners of a key. `replica` answers as an owner, and `strong` has the linearizable keys.
+//! Lists, imports, exports
 //! and backups build on them.
 
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::kv::admission::Permits;
 use crate::kv::coordinator::answered::Answered;
 use crate::kv::coordinator::batcher::Batcher;
 use crate::kv::requests::OpIds;
+use crate::kv::strong::Strong;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::BucketId;
 use ringfort_base::id::NodeId;
@@ -22,6 +24,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::quorum::fanout::Sampler;
 use ringfort_proto::message::Request;
 use ringfort_store::partition::open::DiskStore;
@@ -40,6 +43,7 @@ pub mod list;
 pub(crate) mod mint;
 pub(crate) mod replica;
 pub mod requests;
+pub(crate) mod strong;
 
 /// Reads, writes and lists keys anywhere in the cluster. Its clones are the same service.
 #[derive(Clone)]
@@ -57,6 +61,7 @@ struct Inner {
     answered: Answered,
     batcher: Batcher<coordinator::write::Run>,
     read_sampler: Mutex<Sampler>,
+    strong: Arc<Strong>,
 }
 
 impl Keys {
@@ -70,6 +75,7 @@ impl Keys {
     ) -> std::io::Result<Self> {
         let (ops, answered, batcher) = (OpIds::new()?, Answered::default(), Batcher::default());
         let read_sampler = Mutex::default();
+        let strong = Arc::new(Strong::new(Arc::clone(&store), Arc::clone(&control), Arc::clone(&cluster)));
         Ok(Self(Arc::new(Inner {
             store,
             control,
@@ -82,6 +88,7 @@ impl Keys {
             answered,
             batcher,
             read_sampler,
+            strong,
         })))
     }
 
@@ -91,6 +98,14 @@ impl Keys {
 
     fn view(&self) -> Arc<View> {
         self.0.control.view()
+    }
+
+    pub(crate) fn strong(&self) -> &Arc<Strong> {
+        &self.0.strong
+    }
+
+    fn is_strong(&self, place: &IndexKey) -> bool {
+        self.view().bucket(place.bucket()).is_some_and(|known| known.kind.is_strong())
     }
 
     /// Frees the space of a removed bucket on this node.

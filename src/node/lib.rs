@@ -43,6 +43,7 @@ use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
+use crate::register::Registers;
 use crate::settings::{ReloadRequest, Settings};
 use crate::sinks::SinkService;
 use crate::site::SiteService;
@@ -74,6 +75,7 @@ pub mod error;
 pub mod kv;
 pub mod open;
 pub mod presence;
+pub mod register;
 pub mod settings;
 pub mod sinks;
 pub mod site;
@@ -118,6 +120,7 @@ struct Inner {
     backups: Arc<Backups>,
     cache: Cache,
     presence: Arc<Presence>,
+    registers: Registers,
     stopping: Stopping,
     upkeep: Upkeep,
     clock: WallClock,
@@ -276,6 +279,11 @@ impl Node {
     #[must_use]
     pub fn presence(&self) -> &Arc<Presence> {
         &self.0.presence
+    }
+
+    #[must_use]
+    pub fn registers(&self) -> &Registers {
+        &self.0.registers
     }
 
     /// This node's copy of the control state.

@@ -277,6 +277,11 @@ impl TaskService {
         Ok((lease_ms.saturating_sub(time::millis(began.elapsed())), all))
     }
 
+    /// Asks the cluster's scheduler about programs and their lives.
+    pub(crate) async fn ask_about_lives(&self, request: TaskRequest) -> Result<TaskResponse, NodeError> {
+        self.ask_scheduler(&self.shared, request).await
+    }
+
     /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer counts from now.
     async fn ask_scheduler(&self, dispatcher: &Dispatcher, request: TaskRequest) -> Result<TaskResponse, NodeError> {
         let began = time::mono();

@@ -44,6 +44,7 @@ pub mod layout;
 pub mod members;
 pub mod part;
 pub mod recovery;
+mod registers;
 pub mod rejection;
 pub mod restore;
 pub mod secret;
@@ -296,6 +297,11 @@ pub enum Command {
     },
     Sink(SinkCommand),
     Site(SiteCommand),
+    /// Ends all fences of a register that is restored. The next ones are far above `floor`.
+    RaiseFences {
+        register: String,
+        floor: u64,
+    },
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -488,6 +494,7 @@ impl State {
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::StartPresence { bucket } => self.start_presence(bucket),
+            Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

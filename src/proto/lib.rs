@@ -19,6 +19,7 @@ pub mod log;
 pub mod message;
 pub mod mutant;
 pub mod presence;
+pub mod register;
 pub mod site;
 pub mod sources;
 pub mod tasks;

@@ -18,6 +18,8 @@ use crate::kv::key::IndexKey;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
+use crate::kv::strong::operation;
+use crate::kv::strong::wire::{Answer, Decided, Question};
 use crate::log::request::{SinkRequest, SinkResponse};
 use crate::site::exchange::News;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
@@ -53,6 +55,10 @@ impl WireKey {
     #[must_use]
     pub fn get(&self) -> Option<IndexKey> {
         IndexKey::parse(&self.0.0)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.0.len()
     }
 }
 
@@ -249,6 +255,13 @@ pub enum Request {
         id: String,
     },
     Sink(Box<SinkRequest>),
+    /// About strong keys of any partitions. The answer is [`Response::Votes`]. Needs format level 1, as does the next one.
+    Votes(Vec<Question>),
+    /// Propose this in my place. The answer is [`Response::Decided`].
+    HandOver {
+        place: WireKey,
+        request: Box<operation::Request>,
+    },
 }
 
 /// A question.
@@ -349,6 +362,9 @@ pub enum Response {
     /// Whether it was free.
     Lease(bool),
     Sink(Box<SinkResponse>),
+    /// In the order of [`Request::Votes`].
+    Votes(Vec<Answer>),
+    Decided(Box<Decided>),
 }
 
 /// An answer.
@@ -462,6 +478,8 @@ travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = 
     object.len() + 64
 } else if let Request::Merges(merges) = &frame.request {
     merges.iter().map(Merge::bytes_about).sum()
+} else if let Request::Votes(questions) = &frame.request {
+    questions.iter().map(Question::bytes_about).sum()
 } else {
     0
 });
@@ -513,6 +531,8 @@ impl RequestFrame {
             | Request::Lease { .. }
             | Request::SignedOff { .. }
             | Request::Sink(_)
+            | Request::Votes(_)
+            | Request::HandOver { .. }
             | Request::Merges(_) => None,
         }
     }

@@ -9,6 +9,7 @@
 
 pub mod definition;
 pub mod ledger;
+pub mod lives;
 pub mod program;
 pub mod schedule;
 pub mod scheduler;
@@ -40,6 +41,8 @@ pub enum TaskError {
     Stale,
     #[error("tasks need release 0.2.0 on all machines, and one runs {0}; update it first")]
     OldRelease(String),
+    #[error("this life of program `{0}` is over, and others may hold its ids; forget them all, and begin a new life")]
+    LifeOver(String),
 }
 
 impl TaskError {

@@ -347,6 +347,19 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.change(Origin::Here, place, decide)
     }
 
+    /// The same for what a proposer asks, whose proposal began at this floor.
+    ///
+    /// # Errors
+    /// [`StoreError`]; nothing was stored.
+    pub fn vote<T>(
+        &self,
+        place: &IndexKey,
+        floor: u64,
+        decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
+    ) -> Result<(Option<Pending>, T), StoreError> {
+        self.change(Origin::Elsewhere(floor), place, decide)
+    }
+
     fn change<T>(
         &self,
         origin: Origin,

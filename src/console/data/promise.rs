@@ -42,7 +42,9 @@ pub fn of(definition: &Definition) -> Promise {
                 "If two devices write the same key at the same moment, both values are kept until somebody merges them."
             }
             Kind::Lww => "If two devices write the same key at the same moment, the later one stays.",
-            Kind::Strong => "If two devices write the same key at the same moment, the machines agree on an order.",
+            Kind::Strong | Kind::Register => {
+                "If two devices write the same key at the same moment, the machines agree on an order."
+            }
         },
         class: match class {
             Class::Losable => "Under overload, requests for this data are refused first.",
@@ -80,6 +82,7 @@ pub fn kind(kind: Kind) -> &'static str {
         Kind::Siblings => "siblings",
         Kind::Lww => "lww",
         Kind::Strong => "strong",
+        Kind::Register => "register",
     }
 }
 
@@ -89,7 +92,7 @@ pub fn kind_words(kind: Kind) -> &'static str {
     match kind {
         Kind::Siblings => "both values are kept",
         Kind::Lww => "the later one stays",
-        Kind::Strong => "the machines agree on an order",
+        Kind::Strong | Kind::Register => "the machines agree on an order",
     }
 }
 

@@ -109,8 +109,17 @@ impl View {
         Self { index, logs: state.logs(), state, buckets, closed, mirrors }
     }
 
-    /// Refuses a client's write to a mirror's bucket, which a later run would undo.
+    /// Refuses a write that would go round the fences of a register.
+    pub(crate) fn check_no_register(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.state.sections.fences.floors.is_empty() {
+            return Ok(());
+        }
+        Ok(self.state.check_no_register(bucket)?)
+    }
+
+    /// Refuses a client's write to a register, or to a mirror's bucket, where a later run would undo it.
     pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
+        self.check_no_register(bucket)?;
         let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
         let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
         Err(Reason::Conflict.because(why).into())

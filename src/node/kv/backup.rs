@@ -30,6 +30,7 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::backup::Schedule;
+use ringfort_proto::register::refused_bucket;
 
 mod claim;
 mod files;
@@ -161,8 +162,14 @@ impl Backups {
                 let Ok(writer) = saved else { break };
                 let lines = keys.rows_of(bucket, Arc::clone(&place));
                 let definition = bucket.definition.clone();
-                let head = BucketHead { name: name.clone(), definition, columns: bucket.columns.clone() };
-                saved = save(writer, head, lines, &to).await;
+                let fence_floor = state.sections.fences.floors.get(&bucket.id).copied();
+                let head = BucketHead { name: name.clone(), definition, columns: bucket.columns.clone(), fence_floor };
+                saved = save(writer, Part::Bucket(head), lines, &to).await;
+                if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
+                    let Ok(writer) = saved else { break };
+                    let head = Part::Refused { register: name.clone() };
+                    saved = save(writer, head, keys.rows_of(refused, Arc::clone(&place)), &to).await;
+                }
             }
             let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
                 Ok(writer) => writer.end().map(Into::into),
@@ -182,11 +189,11 @@ impl Backups {
 /// Writes a bucket. Between two pieces it rests for as long as one took, so that those who are served meanwhile hardly notice.
 async fn save(
     mut writer: Writer,
-    head: BucketHead,
+    head: Part,
     mut lines: Lines,
     to: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
-    writer.part(&Part::Bucket(head)).map_err(failed)?;
+    writer.part(&head).map_err(failed)?;
     loop {
         let began = time::mono();
         let (piece, rest) = lines.next().await?;

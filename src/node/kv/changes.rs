@@ -10,6 +10,7 @@ use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time;
 use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{Request, RequestFrame, Response, Why};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
 use ringfort_store::partition::feeds::Polled;
@@ -26,10 +27,11 @@ impl Keys {
             polled = poll()?;
         }
         let Polled { keys, next, has_gap, .. } = polled;
+        let is_strong = self.view().bucket(bucket)?.kind.is_strong();
         // A copy that cannot be read is left out: the other owners report the same write.
         let changes = keys.into_iter().filter_map(|key| {
             let held = self.0.store.read(&IndexKey::new(bucket, &Key::new(key.0.to_vec()).ok()?)).ok()??;
-            Some((key, held.context.clone()))
+            Some((key, if is_strong { cell::report(&held)? } else { held.context.clone() }))
         });
         Some(Page { changes: changes.collect(), next, has_gap, layout: self.view().state.layout.version })
     }

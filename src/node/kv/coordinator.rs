@@ -18,7 +18,7 @@ mod batch;
 pub(crate) mod batcher;
 pub(crate) mod forward;
 pub(crate) mod read;
-mod timer;
+pub(crate) mod timer;
 pub(crate) mod write;
 
 /// A write as it was asked for.

@@ -228,8 +228,14 @@ impl Imports {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }
+            Err(_missing) if survey.options().kind == Some(Kind::Register) => {
+                let why = "this is the export of a register, and an import could make its fences repeat; nothing was stored; \
+                    restore a backup instead, or first create a bucket of another kind";
+                return Err(NodeError::Unsuitable(why.to_owned()));
+            }
             Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
         };
+        self.control.view().check_no_register(name)?;
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),

@@ -40,7 +40,15 @@ pub(crate) fn holding(node: &Node, place: &IndexKey) -> Holding {
 }
 
 fn spans_partitions(request: &Request) -> bool {
-    matches!(request, Request::Rows(_) | Request::Roots { .. } | Request::Merges(_) | Request::Changes { .. })
+    matches!(
+        request,
+        Request::Rows(_)
+            | Request::Roots { .. }
+            | Request::Merges(_)
+            | Request::Changes { .. }
+            | Request::Votes(_)
+            | Request::HandOver { .. }
+    )
 }
 
 /// Whether a request is answered also by a node that does not serve.
@@ -158,6 +166,8 @@ impl Node {
             }
             Request::DigestsOf { partition, places } => self.tell_digests_of(&view, partition, places),
             Request::Changes { bucket, after } => Box::pin(self.keys().tell_changes(from, bucket, after)).await,
+            Request::Votes(asked) => Box::pin(self.keys().strong().answer(asked, question.steady_ms)).await,
+            Request::HandOver { place, request } => Box::pin(self.keys().strong().take_over(&place, *request)).await,
             Request::Remember
             | Request::Diagnosis(_)
             | Request::Task(_)

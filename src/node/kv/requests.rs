@@ -14,6 +14,7 @@ use crate::kv::Keys;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone};
 use crate::kv::mint::{Minted, Rule, Version};
+use crate::kv::strong::Written;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
@@ -21,10 +22,13 @@ use ringfort_base::{checksum, rng, time};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::bucket::NO_TTL;
 use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::kv::strong::operation::{self, Operation};
 
 /// Makes operation ids that nobody else makes: a random start and a count.
 pub struct OpIds {
@@ -105,6 +109,9 @@ pub struct Receipt {
     /// A later read may miss it, by the bucket's own numbers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub weak: bool,
+    /// Of the value that was stored in a strong bucket, for the next condition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etag: Option<String>,
 }
 
 /// One value of a read.
@@ -143,15 +150,22 @@ impl Keys {
         let bucket = view.named(bucket)?;
         let place = IndexKey::new(bucket.id, &key);
         let owners = owners_of(&view, bucket, &place);
+        if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w) {
+            let reason = "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
+            return Err(NodeError::OutOfRange { field: "w", reason });
+        }
         check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len())?;
         let w = options.w;
         let update = self.update_of(bucket, &place, action, options)?;
-        let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
-        let deadline_ms = wanted.deadline_ms;
-        let Done { context, stamp, acked_by } = self.write(&view, wanted).await?;
-        let siblings = match bucket.definition.kind {
-            Kind::Lww | Kind::Strong => None,
-            Kind::Siblings => Box::pin(self.count_siblings(&place, deadline_ms)).await,
+        let (Done { context, stamp, acked_by }, etag, siblings) = if bucket.definition.kind.is_strong() {
+            let stores = update.action != Action::Delete;
+            let (done, etag) = Box::pin(self.write_strong(&place, update)).await?;
+            (done, stores.then_some(etag), None)
+        } else {
+            let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
+            let (deadline_ms, counts) = (wanted.deadline_ms, bucket.definition.kind == Kind::Siblings);
+            let done = self.write(&view, wanted).await?;
+            (done, None, if counts { Box::pin(self.count_siblings(&place, deadline_ms)).await } else { None })
         };
         Ok(Receipt {
             outcome: "ok",
@@ -162,7 +176,30 @@ impl Keys {
             at: time::rfc3339(stamp.0 >> 16),
             siblings,
             weak: bucket.definition.is_weak(),
+            etag,
         })
+    }
+
+    /// Writes a strong key. Returns also the ETag of the new value.
+    pub(crate) async fn write_strong(&self, place: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
+        let Update { action, condition, op, keyed, .. } = update;
+        match action {
+            Action::Put { ttl_ms: Some(_), .. } => {
+                return Err(NodeError::OutOfRange { field: "ttl", reason: NO_TTL.to_owned() });
+            }
+            Action::Put { .. } => self.0.disk.check_space()?,
+            Action::Delete => {}
+        }
+        let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
+        let Written { dot, stamp, accepted_by } = self.0.strong.write(place, operation).await?;
+        let mut context = Context::new();
+        context.add(dot);
+        Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
+    }
+
+    /// Reads a strong key, in the form that other kinds have.
+    pub(super) async fn read_strong(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        Ok(self.0.strong.read(place).await?.map(|value| Arc::new(cell::plain(value))))
     }
 
     /// Stores a value in a bucket that no request can name.
@@ -210,6 +247,10 @@ impl Keys {
         place: &IndexKey,
         including: Option<NodeId>,
     ) -> Result<Option<Arc<Object>>, NodeError> {
+        // It needs no certain owner: a linearizable read settles whatever any owner has accepted before.
+        if self.is_strong(place) {
+            return Box::pin(self.read_strong(place)).await;
+        }
         if self.is_alone(self.view().assignment(place.partition())) {
             return Ok(self.0.store.read(place)?);
         }
@@ -229,6 +270,9 @@ impl Keys {
         let place = &wanted.place;
         let assignment = view.assignment(place.partition());
         let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
+        if known.kind.is_strong() {
+            return Ok(Box::pin(self.write_strong(&wanted.place, wanted.update)).await?.0);
+        }
         let me = self.me();
         let stored_here = self.is_alone(assignment);
         if stored_here {
@@ -301,13 +345,15 @@ impl Keys {
                 }
                 options
             }
-            Kind::Siblings | Kind::Strong if state.is_empty() => WriteOptions { if_absent: true, ..options },
-            Kind::Siblings | Kind::Strong => WriteOptions { if_match: Some(vec![state]), ..options },
+            Kind::Siblings | Kind::Strong | Kind::Register if state.is_empty() => {
+                WriteOptions { if_absent: true, ..options }
+            }
+            Kind::Siblings | Kind::Strong | Kind::Register => WriteOptions { if_match: Some(vec![state]), ..options },
         };
         self.put(bucket, key, action, options).await
     }
 
-    fn update_of(
+    pub(crate) fn update_of(
         &self,
         bucket: &Bucket,
         place: &IndexKey,
@@ -348,7 +394,9 @@ impl Keys {
         let place = IndexKey::new(bucket.id, key);
         let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
         check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
-        let object = if self.is_alone(view.assignment(place.partition())) {
+        let object = if bucket.definition.kind.is_strong() {
+            Box::pin(self.read_strong(&place)).await?
+        } else if self.is_alone(view.assignment(place.partition())) {
             self.0.store.read(&place)?
         } else {
             let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
@@ -359,6 +407,16 @@ impl Keys {
             }
         };
         Ok(object.map(|object| self.value_of(&place, object)))
+    }
+
+    /// Whether a key held this object at some moment at or after the one at which it held `known`.
+    pub(crate) fn is_not_older(&self, place: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
+        match known {
+            Some(known) if object.context.includes(&known.context) => true,
+            // A strong key that is absent tells nothing of its past.
+            None => !self.is_strong(place),
+            Some(known) => self.is_strong(place) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
+        }
     }
 
     pub(crate) fn value_of(&self, place: &IndexKey, object: Arc<Object>) -> Value {

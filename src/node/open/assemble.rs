@@ -22,6 +22,7 @@ use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
+use crate::register::Registers;
 use crate::sinks::SinkService;
 use crate::site::SiteService;
 use crate::sources::Sources;
@@ -125,6 +126,7 @@ pub(super) fn assemble(
             settings.subscribe(),
             stopping.clone(),
         )),
+        registers: Registers::new(control.clone(), cluster.clone(), keys.clone(), tasks.clone()),
         cache: Cache::new(control.clone(), cluster.clone(), keys.clone()),
         presence: Arc::new(Presence::new(
             control.clone(),

@@ -51,7 +51,7 @@ impl Waiter {
             let signal = tokio::time::timeout(left, self.read.changed()).await;
             // The driver's read may have begun before this request's own.
             let is_current =
-                |object: &Arc<Object>| known.is_none_or(|known| object.context.includes(&known.object.context));
+                |object: &Arc<Object>| self.keys.is_not_older(&place, object, known.map(|known| &*known.object));
             let shared = self.read.borrow_and_update().clone();
             let found = match (&signal, shared) {
                 (Ok(Ok(())), Some(object)) if is_current(&object) => Some(self.keys.value_of(&place, object)),

@@ -42,6 +42,7 @@ impl State {
             | Command::Recovered { .. }
             | Command::Update(_)
             | Command::Task(_)
+            | Command::RaiseFences { .. }
             | Command::StartPresence { .. }
             | Command::Document(_)
             | Command::Source(_)

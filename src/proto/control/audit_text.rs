@@ -59,6 +59,7 @@ impl Command {
             Self::Cluster(change) => change.in_words(),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
+            Self::RaiseFences { register, .. } => format!("ends all fences of register `{register}`"),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
@@ -103,6 +104,7 @@ impl Command {
             | Self::Note
             | Self::Update(_)
             | Self::Task(_)
+            | Self::RaiseFences { .. }
             | Self::StartPresence { .. }
             | Self::Document(_)
             | Self::Source(_)

@@ -19,6 +19,7 @@ impl State {
     pub(super) fn put_bucket(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
         key::check_bucket_name(&name).map_err(|error| Refused::BadName(error.to_string()))?;
         definition.check()?;
+        super::registers::check_strong(&definition)?;
         if definition.ttl_ms.is_some() {
             self.check_ttl_allowed(&name)?;
         }
@@ -42,7 +43,11 @@ impl State {
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
         }
-        self.add_bucket(name, definition);
+        let id = BucketId(self.next_bucket);
+        self.add_bucket(name, definition.clone());
+        if definition.kind == Kind::Register {
+            self.add_register(id, &definition);
+        }
         Ok(Applied::Made)
     }
 
@@ -87,6 +92,7 @@ impl State {
         match self.buckets.remove(&name) {
             Some(removed) => {
                 self.buckets.remove(&presence::rows_bucket(removed.id));
+                self.remove_register(removed.id);
                 // It may have been the one that a transition waited for.
                 let numbers = self.numbers();
                 self.layout.advance(&numbers);

@@ -8,6 +8,7 @@ use crate::access::rights::Rights;
 use crate::control::members::MemberState;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Kind;
+use crate::tasks::state::TaskCommand;
 use ringfort_base::release;
 
 #[cfg(test)]
@@ -58,12 +59,13 @@ impl Command {
             Self::Ordered { command, .. } => command.level(),
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
-                Kind::Strong => Level::ONE,
+                Kind::Strong | Kind::Register => Level::ONE,
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) => Level::ONE,
-            Self::StartPresence { .. } | Self::Site(_) => Level::ONE,
+            Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
+            Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }
             | Self::AddFirstUser { user: User { scopes, .. }, .. }

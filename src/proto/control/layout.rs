@@ -79,6 +79,7 @@ impl State {
                 if !self.layout.lists(node) {
                     return Ok(Applied::Unchanged);
                 }
+                self.void_fences_held_only_by(node);
                 self.layout.lost(node);
                 Ok(Applied::Changed)
             }
@@ -207,8 +208,9 @@ impl State {
         }
         let numbers = self.numbers();
         let Self { layout, gone, .. } = self;
-        layout.force(gone, &numbers);
+        let has_lost = !layout.force(gone, &numbers).is_empty();
         gone.retain(|node| layout.lists(*node));
+        self.void_fences(|_, _| has_lost);
     }
 
     /// Begins the plan that the members ask for, once no partition is about to finish an earlier change: it would refuse.

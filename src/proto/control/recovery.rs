@@ -70,6 +70,7 @@ impl State {
         self.next_bucket = self.next_bucket.saturating_add(BUCKETS_LEFT_OUT);
         self.layout.outrun(EPOCHS_AHEAD);
         self.tasks.jump();
+        self.void_fences(|_, _| true);
         if self.sections.sinks.last_id > 0 {
             self.sections.sinks.last_id += SINK_IDS_LEFT_OUT;
         }

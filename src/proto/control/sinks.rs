@@ -104,6 +104,9 @@ impl State {
         if let Some(missing) = buckets.iter().find(|it| !self.visible_buckets().any(|(name, _)| name == *it)) {
             return Err(Refused::NotFound { what: "bucket", name: missing.clone() });
         }
+        for (name, bucket) in buckets.iter().filter_map(|name| self.buckets.get_key_value(name)) {
+            super::registers::check_may_be_sent(name, bucket.definition.kind)?;
+        }
         let (mut feeds, paused, old_secret) =
             known.map_or((BTreeMap::new(), paused, None), |it| (it.feeds, it.paused, it.secret));
         feeds.retain(|bucket, _| buckets.contains(bucket));

@@ -71,6 +71,9 @@ impl State {
             if key::check_bucket_name(name).is_err() || super::restore::is_marker(name) {
                 return Err(Reason::Invalid.because(format!("buckets: `{}` is no bucket name", name.escape_debug())));
             }
+            self.buckets
+                .get(name)
+                .map_or(Ok(()), |bucket| super::registers::check_may_be_sent(name, bucket.definition.kind))?;
         }
         let mut mirrors = self.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirror = mirrors.find(|(_, source)| terms.buckets.contains(&source.definition.bucket));
@@ -98,6 +101,7 @@ impl State {
         self.check_other_site(link.other)?;
         self.check_terms(&link.terms)?;
         for name in &link.terms.buckets {
+            theirs.get(name).map_or(Ok(()), |definition| super::registers::check_may_be_sent(name, definition.kind))?;
             match (self.buckets.get(name).map(|bucket| bucket.definition.kind), theirs.remove(name)) {
                 (None, None) => {
                     return Err(
@@ -106,8 +110,7 @@ impl State {
                 }
                 (None, Some(definition)) => drop(self.put_bucket(name.clone(), definition)?),
                 (Some(kind), Some(definition)) if kind != definition.kind => {
-                    let [one, other] =
-                        [kind, definition.kind].map(|kind| if kind == Kind::Lww { "lww" } else { "siblings" });
+                    let [one, other] = [kind, definition.kind].map(Kind::name);
                     return Err(Reason::Conflict
                         .because(format!("bucket `{name}` is of kind {one} on one site and {other} on the other")));
                 }

@@ -17,8 +17,10 @@ use crate::control::format::Format;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::log::sink::AllSinks;
+use crate::register::Fences;
 use crate::site::Site;
 use crate::sources::state::Sources;
+use crate::tasks::lives::Lives;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
 use ringfort_base::shared::Shared;
@@ -29,6 +31,9 @@ const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
 const SITE: u32 = 5;
+const FENCES: u32 = 6;
+/// It holds [`Tasks::lives`], for which the stored form of the tasks has no room.
+const LIVES: u32 = 7;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -38,23 +43,26 @@ pub struct Sections {
     pub sources: Shared<Sources>,
     pub sinks: Shared<AllSinks>,
     pub site: Shared<Site>,
+    pub fences: Shared<Fences>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
-    fn encode(&self) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site } = self;
+    fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
+        let Self { format, documents, sources, sinks, site, fences } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
             (!sources.is_empty()).then(|| (SOURCES, postcard::to_stdvec(sources))),
             (sinks.last_id > 0).then(|| (SINKS, postcard::to_stdvec(sinks))),
             (**site != Site::default()).then(|| (SITE, postcard::to_stdvec(site))),
+            (**fences != Fences::default()).then(|| (FENCES, postcard::to_stdvec(fences))),
+            (*lives != Lives::default()).then(|| (LIVES, postcard::to_stdvec(lives))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
 
-    fn decode(stored: &[(u32, Blob)]) -> Option<Self> {
+    fn decode(stored: &[(u32, Blob)], tasks: &mut Tasks) -> Option<Self> {
         let mut sections = Self::default();
         for (tag, Blob(bytes)) in stored {
             match *tag {
@@ -63,6 +71,8 @@ impl Sections {
                 SOURCES => sections.sources = whole(bytes)?,
                 SINKS => sections.sinks = whole(bytes)?,
                 SITE => sections.site = whole(bytes)?,
+                FENCES => sections.fences = whole(bytes)?,
+                LIVES => tasks.lives = whole(bytes)?,
                 _ => return None,
             }
         }
@@ -92,7 +102,7 @@ impl<'de> Deserialize<'de> for Head<State> {
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let sections = self.sections.encode().map_err(serde::ser::Error::custom)?;
+        let sections = self.sections.encode(&self.tasks.lives).map_err(serde::ser::Error::custom)?;
         let unused = Tasks::default();
         let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
         if !sections.is_empty() {
@@ -132,8 +142,9 @@ impl<'de> Visitor<'de> for StateVisitor {
 }
 
 fn with_tail(state: State, mut tail: &[u8]) -> Option<State> {
-    let (update, tasks, sections) = (next(&mut tail)?, next(&mut tail)?, next::<Vec<_>>(&mut tail)?);
-    tail.is_empty().then_some(State { update, tasks, sections: Sections::decode(&sections)?, ..state })
+    let (update, mut tasks, sections) = (next(&mut tail)?, next(&mut tail)?, next::<Vec<_>>(&mut tail)?);
+    let sections = Sections::decode(&sections, &mut tasks)?;
+    tail.is_empty().then_some(State { update, tasks: tasks.into(), sections, ..state })
 }
 
 /// The next part; an unused one where the bytes have ended.

@@ -12,10 +12,32 @@ pub enum Kind {
     Siblings,
     /// The one with the higher hybrid stamp stays. For data whose owner writes alone.
     Lww,
-    /// The owners agree on each write: see `kv::strong`. Only the simulator has such buckets, so no input can name it.
-    #[serde(skip_deserializing)]
+    /// The owners agree on each write: see `kv::strong`.
     Strong,
+    /// Strong keys that only `register` writes.
+    Register,
 }
+
+impl Kind {
+    #[must_use]
+    pub fn is_strong(self) -> bool {
+        matches!(self, Self::Strong | Self::Register)
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Siblings => "siblings",
+            Self::Lww => "lww",
+            Self::Strong => "strong",
+            Self::Register => "register",
+        }
+    }
+}
+
+/// Why strong keys have no time to live.
+pub const NO_TTL: &str =
+    "a strong bucket or register has no ttl, because the machines' clocks would disagree on when a value ends";
 
 /// How much the data matters, for what is dropped first when something must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

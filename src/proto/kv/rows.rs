@@ -14,6 +14,7 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, merge};
 use crate::kv::quorum::Quorum;
+use crate::kv::strong::cell;
 use crate::message::Sealed;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
@@ -184,9 +185,11 @@ impl Row {
             Held::Brief { object, sizes } => {
                 let fits = sizes.len() == object.siblings.len();
                 let sizes = object.siblings.iter().map(|sibling| sibling.dot).zip(sizes).collect();
-                fits.then_some(Entry { place, object, sizes })
+                fits.then_some(Entry { place, object, sizes, is_doubtful: false })
             }
-            Held::Whole(sealed) => Some(Entry { object: sealed.open(&place).ok()?, place, sizes: Vec::new() }),
+            Held::Whole(sealed) => {
+                Some(Entry { object: sealed.open(&place).ok()?, place, sizes: Vec::new(), is_doubtful: false })
+            }
         }
     }
 }
@@ -199,6 +202,8 @@ pub struct Entry {
     pub object: Object,
     /// In brief how many bytes each value had, by its write.
     sizes: Vec<(Dot, u64)>,
+    /// Of a strong key: the owners that were asked differ, or a proposal is under way. Its value may never be chosen.
+    pub is_doubtful: bool,
 }
 
 /// Bytes of an actor with a count, of numbers as long as they get.
@@ -218,7 +223,9 @@ impl Entry {
         }
         match kind {
             // The highest stamp or ballot stays, whatever was seen.
-            Kind::Lww | Kind::Strong => object = Object { siblings: object.siblings, ..Object::default() },
+            Kind::Lww | Kind::Strong | Kind::Register => {
+                object = Object { siblings: object.siblings, ..Object::default() }
+            }
             Kind::Siblings => {
                 // That there is an answer counts for which operations are forgotten first; what it is does not.
                 for answer in object.ops.iter_mut().filter_map(|op| op.answer.as_mut()) {
@@ -226,13 +233,13 @@ impl Entry {
                 }
             }
         }
-        Self { place, object, sizes }
+        Self { place, object, sizes, is_doubtful: false }
     }
 
     /// With all that is there.
     #[must_use]
     pub fn whole(place: IndexKey, object: Object) -> Self {
-        Self { place, object, sizes: Vec::new() }
+        Self { place, object, sizes: Vec::new(), is_doubtful: false }
     }
 
     /// The user's key.
@@ -270,6 +277,7 @@ impl Entry {
     }
 
     fn merge(mut self, other: Self, kind: Kind) -> Self {
+        self.is_doubtful |= kind.is_strong() && cell::ballots(Some(&self.object)) != cell::ballots(Some(&other.object));
         self.object = merge::merge(&self.object, &other.object, kind);
         for (dot, size) in other.sizes {
             if !self.sizes.iter().any(|(known, _)| *known == dot) {
@@ -414,14 +422,19 @@ impl Merging {
         let heads = self.streams.values().filter_map(|stream| stream.ready.front().map(Entry::key));
         let first = heads.reduce(|one, other| if self.way.is_before(other, one) { other } else { one });
         let Some(first) = first.map(<[u8]>::to_vec) else { return Step::End };
-        let mut merged: Option<Entry> = None;
+        let (mut merged, mut copies) = (None::<Entry>, 0);
         for stream in self.streams.values_mut() {
             if let Some(entry) = stream.ready.pop_front_if(|entry| entry.key() == first) {
+                copies += 1;
                 merged = Some(match merged {
                     Some(known) => known.merge(entry, self.kind),
                     None => entry,
                 });
             }
+        }
+        if let Some(entry) = merged.as_mut().filter(|_| self.kind.is_strong()) {
+            let asked = self.streams.values().filter(|stream| stream.partitions.contains(entry.place.partition()));
+            entry.is_doubtful |= copies < asked.count() || cell::settled(Some(&entry.object)).is_none();
         }
         merged.map_or(Step::End, |entry| Step::Entry(Box::new(entry)))
     }

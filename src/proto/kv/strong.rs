@@ -14,6 +14,7 @@ pub mod cell;
 pub mod operation;
 pub mod proposer;
 pub mod read;
+pub mod wire;
 
 use crate::kv::quorum::{Owners, Quorum, owners_of};
 use ringfort_base::id::NodeId;

@@ -122,6 +122,17 @@ impl Programs {
         Some(now_ms.saturating_sub(*beat_ms))
     }
 
+    pub(super) fn url(&self, life: &Life) -> Option<String> {
+        self.0.get(&life.name).filter(|(known, _)| known.life == *life)?.0.url.clone()
+    }
+
+    /// Frees the name of a life that is over.
+    pub(super) fn forget(&mut self, life: &Life) {
+        if self.0.get(&life.name).is_some_and(|(known, _)| known.life == *life) {
+            self.0.remove(&life.name);
+        }
+    }
+
     /// Each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
         self.0.retain(|_, (known, beat_ms)| now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS);

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::lives::ENROLLED_MAX;
 use crate::mutant::Mutant;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{On, Overlap};
@@ -18,6 +19,7 @@ use crate::tasks::ledger::{End, Outcome, Try};
 use crate::tasks::program::{Holder, Life, Program, Programs};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
+use ringfort_base::id::BucketId;
 use ringfort_base::limits::{PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
 use ringfort_base::time;
 
@@ -46,6 +48,13 @@ pub enum TaskRequest {
         is_new: bool,
     },
     Programs,
+    /// A life asks for its first id of a register. Needs format level 1, as does the next one.
+    Enrol {
+        program: Program,
+        register: BucketId,
+    },
+    /// A rival wants an id of this life.
+    Challenge(Life),
 }
 
 /// Variants are appended, never reordered.
@@ -68,6 +77,12 @@ pub enum TaskResponse {
     Refused(TaskError),
     /// This node does not lead, or not for long enough.
     NotReady,
+    /// The control state has what was asked for.
+    Recorded,
+    /// The challenged life goes on.
+    Heard {
+        silent_ms: u64,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +127,8 @@ pub struct Scheduler {
     listened_ms: Option<(u64, u64)>,
     timers: BTreeMap<String, Timers>,
     programs: Programs,
+    /// Lives that it has decided to retire. They get no further lease, also if that command is lost.
+    retiring: BTreeSet<u64>,
     /// A second, and the revisions on which it began tries in that second.
     starts: (u64, BTreeSet<u64>),
 }
@@ -135,8 +152,8 @@ impl Scheduler {
     #[must_use]
     pub fn new(leader: Leader, on: On, tasks: &Tasks) -> Self {
         let is_successor = tasks.leader.is_some();
-        let (timers, programs, starts) = Default::default();
-        Self { leader, on, is_successor, listened_ms: None, timers, programs, starts }
+        let (timers, programs, retiring, starts) = Default::default();
+        Self { leader, on, is_successor, listened_ms: None, timers, programs, retiring, starts }
     }
 
     #[must_use]
@@ -169,6 +186,9 @@ impl Scheduler {
         if tasks.leader != Some(self.leader) {
             return Step::Propose { command: TaskCommand::Lead(self.leader), then: request };
         }
+        if let Some(step) = self.refuse_life(tasks, &request) {
+            return step;
+        }
         let step = match request {
             TaskRequest::Take { name, holder, is_repeated } => self.take(tasks, name, holder, is_repeated, now),
             TaskRequest::Beat { name, fence } => {
@@ -176,8 +196,62 @@ impl Scheduler {
             }
             TaskRequest::Program { program, is_new } => self.program(tasks, program, is_new, now).map(Step::Answer),
             TaskRequest::Programs => Ok(Step::Answer(TaskResponse::Programs(self.programs.list(now.steady_ms)))),
+            TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
+            TaskRequest::Challenge(life) => Ok(self.challenge(tasks, life, now)),
         };
         step.unwrap_or_else(|error| Step::Answer(TaskResponse::Refused(error)))
+    }
+
+    /// Stops the requests of a life that is over.
+    fn refuse_life(&mut self, tasks: &Tasks, request: &TaskRequest) -> Option<Step> {
+        let life = match request {
+            TaskRequest::Take { holder, .. } => holder.life.as_ref()?,
+            TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => &program.life,
+            TaskRequest::Beat { .. } | TaskRequest::Programs | TaskRequest::Challenge(_) => return None,
+        };
+        if tasks.lives.is_retired(life) {
+            self.programs.forget(life);
+            return Some(Step::Answer(TaskResponse::Refused(TaskError::LifeOver(life.name.clone()))));
+        }
+        self.retiring.contains(&life.random).then(|| self.retire(tasks, life.clone(), request.clone()))
+    }
+
+    fn retire(&mut self, tasks: &Tasks, life: Life, then: TaskRequest) -> Step {
+        self.retiring.retain(|random| tasks.lives.all().any(|enrolled| enrolled.random == *random));
+        self.retiring.insert(life.random);
+        Step::Propose { command: TaskCommand::Retire { life, leader: self.leader }, then }
+    }
+
+    /// An earlier leader may have renewed a life up to the moment at which this one began to listen.
+    fn silence_ms(&self, life: &Life, now: Now) -> u64 {
+        self.programs.silence_ms(life, now.steady_ms).unwrap_or(u64::MAX).min(now.steady_ms - self.listens_since_ms())
+    }
+
+    fn enrol(&mut self, tasks: &Tasks, program: Program, register: BucketId, now: Now) -> Result<Step, TaskError> {
+        let (life, then) = (program.life.clone(), TaskRequest::Enrol { program: program.clone(), register });
+        self.programs.beat(program, now.steady_ms)?;
+        if tasks.lives.is_enrolled(&life.to_string(), register) {
+            return Ok(Step::Answer(TaskResponse::Recorded));
+        }
+        // Lives whose ids nobody asks for stay enrolled until their room is needed.
+        let is_full = tasks.lives.all().len() >= ENROLLED_MAX;
+        Ok(match tasks.lives.all().find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms) {
+            Some(silent) => self.retire(tasks, silent.clone(), then),
+            None => {
+                Step::Propose { command: TaskCommand::Enrol { url: self.programs.url(&life), life, register }, then }
+            }
+        })
+    }
+
+    fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> Step {
+        let silent_ms = self.silence_ms(&life, now);
+        if tasks.lives.get(&life.to_string()).is_none() {
+            Step::Answer(TaskResponse::Recorded)
+        } else if silent_ms < life.patience_ms {
+            Step::Answer(TaskResponse::Heard { silent_ms })
+        } else {
+            self.retire(tasks, life.clone(), TaskRequest::Challenge(life))
+        }
     }
 
     /// Notes that the scheduler listens now; false where it has lost its majority.
@@ -269,7 +343,7 @@ impl Scheduler {
         let (run, current) =
             task.run.as_ref().zip(current).ok_or(TaskError::Fenced { given: fence, latest: task.fence })?;
         timers.beat_ms = now.steady_ms;
-        if let Some(life) = &current.holder.life {
+        if let Some(life) = current.holder.life.as_ref().filter(|life| !tasks.lives.is_retired(life)) {
             // The fence decides who holds a try, whoever has the name.
             let _name_taken = self.note_life(life, &current.holder, now);
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::lives::Lives;
 use crate::control::Applied;
 use crate::kv::key;
 use crate::mutant::Mutant;
@@ -16,6 +17,7 @@ use crate::tasks::definition::{Definition, On};
 use crate::tasks::ledger::{End, Outcome, Row, Rows, Try};
 use crate::tasks::program::{Holder, Life};
 use crate::tasks::schedule::{Schedule, Ticks, tick_text};
+use ringfort_base::id::BucketId;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, TASK_ASK_MS_MAX};
 use ringfort_base::shared::Shared;
 
@@ -38,6 +40,9 @@ pub struct Tasks {
     pub fence_floor: u64,
     /// The latest leader that announced itself.
     pub leader: Option<Leader>,
+    /// Stored as a section of the control state.
+    #[serde(skip)]
+    pub lives: Shared<Lives>,
 }
 
 /// A leader of the control group, in the order of Raft.
@@ -105,6 +110,17 @@ pub enum TaskCommand {
     },
     /// Shuts out the decisions of earlier leaders.
     Lead(Leader),
+    /// Lets a life hold ids of a register. Needs format level 1, as does the next one.
+    Enrol {
+        life: Life,
+        url: Option<String>,
+        register: BucketId,
+    },
+    /// Frees all ids of a silent life.
+    Retire {
+        life: Life,
+        leader: Leader,
+    },
 }
 
 /// Stored: variants are appended, never reordered.
@@ -179,6 +195,8 @@ impl TaskCommand {
                 }
             },
             Self::Lead(_) => "schedules the tasks".to_owned(),
+            Self::Enrol { life, .. } => format!("lets program `{}` hold ids", life.name),
+            Self::Retire { life, .. } => format!("frees the ids of program `{}`", life.name),
         }
     }
 }
@@ -228,6 +246,14 @@ impl Tasks {
                 Ok(Applied::Changed)
             }
             TaskCommand::Lead(_) => Ok(Applied::Unchanged),
+            TaskCommand::Enrol { life, url, register } => {
+                self.lives.enrol(life, url, register).map(|()| Applied::Changed)
+            }
+            TaskCommand::Retire { leader, .. } if Some(leader) != self.leader => Err(TaskError::Stale),
+            TaskCommand::Retire { life, .. } => {
+                self.lives.retire(&life);
+                Ok(Applied::Changed)
+            }
         }
     }
 

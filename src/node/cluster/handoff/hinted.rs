@@ -173,6 +173,8 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Changes(_)
             | Response::Lease(_)
             | Response::Sink(_)
+            | Response::Votes(_)
+            | Response::Decided(_)
             | Response::Task(_) => return None,
         }
     }

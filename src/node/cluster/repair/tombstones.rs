@@ -181,6 +181,8 @@ impl Node {
                 | Response::Changes(_)
                 | Response::Lease(_)
                 | Response::Sink(_)
+                | Response::Votes(_)
+                | Response::Decided(_)
                 | Response::Task(_) => {
                     // The next try has to go higher than one that came to nothing.
                     node.0.store.raise_floor(partition, answer.floor);

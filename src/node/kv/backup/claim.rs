@@ -18,6 +18,7 @@ use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
 use ringfort_proto::control::{Applied, Bucket, Command};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::register;
 
 /// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
@@ -124,9 +125,13 @@ impl Claim {
             }
         }
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns } in heads {
+        for BucketHead { name, definition, columns, fence_floor } in heads {
             self.check(Some(&name)).await?;
             backups.control.order(caller, Command::PutBucket { name: name.clone(), definition }).await?;
+            if let Some(saved) = fence_floor {
+                let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
+                backups.control.order(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
+            }
             if !columns.is_empty() {
                 backups.control.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
             }

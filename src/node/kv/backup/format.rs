@@ -6,6 +6,7 @@
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
 //! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values, as an export has them
 //! {"key":"a","value":1}
+//! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
 //! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
 //! {"end":{"lines":4,"sha256":"…"}}                                  of all lines before
 //! ```
@@ -92,6 +93,9 @@ pub struct BucketHead {
     pub definition: Definition,
     /// The order of its columns in a CSV export.
     pub columns: Vec<String>,
+    /// Of a register: see `proto::register`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence_floor: Option<u64>,
 }
 
 /// The last line.
@@ -113,6 +117,8 @@ pub enum Part {
     Version(SavedVersion),
     /// Before the values of a bucket.
     Bucket(BucketHead),
+    /// After the rows of a register, before its refused states.
+    Refused { register: String },
     /// These stand after the last bucket.
     Undelivered(SavedChange),
     /// The last one.

@@ -26,6 +26,7 @@ use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
+use ringfort_proto::register::refused_bucket;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 
@@ -141,7 +142,7 @@ impl Contents {
                         contents.buckets.push(bucket);
                     }
                     Part::Undelivered(_) => contents.has_undelivered = true,
-                    Part::Version(_) | Part::End(_) => {}
+                    Part::Version(_) | Part::Refused { .. } | Part::End(_) => {}
                 },
             }
         }
@@ -393,7 +394,8 @@ fn store(
     let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
     let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
     let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
-    let (mut reader, mut buckets, mut current) = (Reader::open(file).map_err(refused)?, buckets.iter(), None);
+    let (mut reader, mut buckets, mut current) =
+        (Reader::open(file).map_err(refused)?, buckets.iter(), None::<&Bucket>);
     while let Some(line) = reader.next_line().map_err(refused)? {
         match line {
             Line::Value(text) => {
@@ -403,6 +405,10 @@ fn store(
                 storing.entry(0, entry, &String::new)?;
             }
             Line::Part(part) => {
+                if let (Part::Refused { .. }, Some(register)) = (&*part, current) {
+                    let refused = backups.control.state().buckets.get(&refused_bucket(register.id)).cloned();
+                    storing.turn_to(refused.ok_or(NodeError::Unknown)?)?;
+                }
                 let Part::Bucket(head) = *part else { continue };
                 current = if options.wants(&head.name) { buckets.next() } else { None };
                 if let Some(bucket) = current {

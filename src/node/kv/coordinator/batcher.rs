@@ -21,13 +21,13 @@ pub(crate) struct Batcher<T> {
 }
 
 /// The duty to start a batch.
-pub(super) struct Claim<T> {
+pub(crate) struct Claim<T> {
     open: Arc<Open<T>>,
     turns: Arc<Semaphore>,
 }
 
 /// A batch holds it until its clients have their answers. The next one grows meanwhile.
-pub(super) type Turn = Option<OwnedSemaphorePermit>;
+pub(crate) type Turn = Option<OwnedSemaphorePermit>;
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
@@ -36,7 +36,7 @@ impl<T> Default for Batcher<T> {
 }
 
 impl<T> Batcher<T> {
-    pub(super) fn push(&self, write: T) -> Option<Claim<T>> {
+    pub(crate) fn push(&self, write: T) -> Option<Claim<T>> {
         let mut next = self.next.lock();
         if let Some(open) = next.upgrade()
             && let Some(writes) = &mut *open.lock()
@@ -51,7 +51,7 @@ impl<T> Batcher<T> {
 }
 
 impl<T> Claim<T> {
-    pub(super) async fn start(self) -> (Vec<T>, Turn) {
+    pub(crate) async fn start(self) -> (Vec<T>, Turn) {
         let turn = tokio::time::timeout(WRITE_BATCH_WAIT_MAX, self.turns.acquire_owned()).await;
         // Requests that have arrived already join in.
         tokio::task::yield_now().await;

@@ -303,6 +303,8 @@ impl Run {
                 | Response::Changes(_)
                 | Response::Lease(_)
                 | Response::Sink(_)
+                | Response::Votes(_)
+                | Response::Decided(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -9,11 +9,11 @@ use crate::cluster::view::now_ms;
 use ringfort_base::time;
 
 #[derive(Default)]
-pub(super) struct Timer(Option<(u64, Pin<Box<Sleep>>)>);
+pub(crate) struct Timer(Option<(u64, Pin<Box<Sleep>>)>);
 
 impl Timer {
     /// Ends at this time of the cores' clock.
-    pub(super) fn until(&mut self, until_ms: u64) -> Pin<&mut Sleep> {
+    pub(crate) fn until(&mut self, until_ms: u64) -> Pin<&mut Sleep> {
         let rest = Duration::from_millis(until_ms.saturating_sub(now_ms()));
         let (set_ms, sleep) = self.0.get_or_insert_with(|| (until_ms, Box::pin(tokio::time::sleep(rest))));
         if *set_ms != until_ms {

@@ -66,7 +66,7 @@ impl Keys {
         let is_needed = misses_seen || update.condition != Condition::None;
         let is_wanted = match update.kind {
             Kind::Siblings => names_nothing,
-            Kind::Lww | Kind::Strong => update.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register => update.keyed,
         };
         if !is_needed && !is_wanted {
             return Ok(());

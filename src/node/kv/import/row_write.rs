@@ -9,7 +9,6 @@ use crate::cluster::view::now_ms;
 use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::coordinator::WriteRequest;
-use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::write::PendingWrite;
 use crate::kv::mint::{Minted, Rule};
 use crate::worker;
@@ -19,6 +18,7 @@ use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
 use ringfort_store::partition::Pending;
 
@@ -136,6 +136,11 @@ impl Keys {
         };
         let view = self.view();
         let assignment = view.assignment(place.partition());
+        if update.kind.is_strong() {
+            let condition = if existing == ExistingRow::Keep { Condition::Absent } else { Condition::None };
+            let wanted = WriteRequest::new(place, Update { condition, ..update }, None);
+            return Ok(self.write_row_in_task(wanted, Need::AskOwners(existing)));
+        }
         if !self.is_alone(assignment) {
             return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
         }
@@ -182,7 +187,7 @@ impl Keys {
         let effect = match need {
             Need::Known(effect) => effect,
             Need::AskOwners(existing) => {
-                let there = self.read_object(&wanted.place, Level::default(), wanted.deadline_ms).await?;
+                let there = self.read_place(&wanted.place, None).await?;
                 if there.as_ref().is_some_and(|there| is_there(there, &wanted.update.action, existing, time::wall_ms()))
                 {
                     return Ok(Effect::Unchanged);
@@ -196,6 +201,7 @@ impl Keys {
         loop {
             match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), update.clone(), None)).await {
                 Err(error) if is_transient(&error) && now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
+                Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
                 written => return written.map(|_done| effect),
             }
         }

@@ -15,6 +15,7 @@ use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::bucket::NO_TTL;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
@@ -124,13 +125,19 @@ impl Storing {
             self.report.expired += 1;
             return Ok(());
         };
+        let kind = self.bucket.definition.kind;
+        if kind.is_strong() && matches!(first, Action::Put { ttl_ms: Some(_), .. }) {
+            self.report.rejected += 1;
+            return self.list(RowError { line, column: 1, reason: format!("the value expires, but {NO_TTL}") }, text());
+        }
         if values.len() == 0 {
             return self.store(line, &key, first, self.existing);
         }
-        if self.bucket.definition.kind == Kind::Lww {
+        if kind != Kind::Siblings {
             self.report.rejected += 1;
             let count = values.len() + 1;
-            let reason = format!("the key has {count} values side by side, and a bucket of kind lww keeps one");
+            let reason =
+                format!("the key has {count} values side by side, and a bucket of kind {} keeps one", kind.name());
             return self.list(RowError { line, column: 1, reason }, text());
         }
         self.wait_until(0)?;

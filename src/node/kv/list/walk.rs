@@ -2,11 +2,13 @@
 //! a newer layout. The list then resumes after the last complete key, with other owners or the newer layout. It retries
 //! an owner only if no other is left.
 
+use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use futures_util::future::{join, join_all};
 
 use crate::cluster::view::{Lane, View, draw, now_ms, rule};
@@ -20,6 +22,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX};
 use ringfort_base::time;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
@@ -28,6 +31,8 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Wh
 /// How often one step of a list begins again because the layout has moved on: each time it has come as far as the owner
 /// that refused.
 const ROWS_STALE_MAX: usize = 8;
+/// Doubtful rows of a strong bucket that are read at a time. Each may bring a large value.
+const DOUBTS_AT_ONCE: usize = 64;
 
 /// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
 pub(crate) struct Walk {
@@ -39,6 +44,8 @@ pub(crate) struct Walk {
     /// Entries wanted at a time.
     limit: usize,
     run: Option<Run>,
+    /// The next rows of a strong bucket, with their doubts resolved.
+    settled: VecDeque<Entry>,
     /// What nodes could not tell.
     without: BTreeMap<NodeId, Partitions>,
     /// Why this node could not.
@@ -50,6 +57,7 @@ pub(crate) struct Walk {
 /// A walk by one view of the layout, over certain owners.
 struct Run {
     view: Arc<View>,
+    kind: Kind,
     merging: Merging,
     here: Option<Box<Here>>,
 }
@@ -84,7 +92,7 @@ impl Walk {
     ) -> Self {
         cut(&mut range);
         let (kv, without) = (kv.clone(), BTreeMap::new());
-        Self { kv, bucket, range, depth, limit, run: None, without, why: None, turn }
+        Self { kv, bucket, range, depth, limit, run: None, settled: VecDeque::new(), without, why: None, turn }
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
@@ -104,7 +112,7 @@ impl Walk {
             return Ready::End;
         }
         let Some(run) = &mut self.run else { return Ready::Wanting };
-        match run.merging.step() {
+        match self.settled.pop_front().map_or_else(|| run.merging.step(), |entry| Step::Entry(Box::new(entry))) {
             Step::Entry(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
@@ -138,6 +146,9 @@ impl Walk {
                 is_whole &= self.took(&mut run, from, heard, &mut ahead);
             }
             if is_whole {
+                if run.kind.is_strong() {
+                    self.settled = Box::pin(self.settle(&mut run)).await?.into();
+                }
                 self.run = Some(run);
                 // Otherwise what was read may be what is left of it.
                 return self.kv.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
@@ -148,6 +159,28 @@ impl Walk {
             }
         }
         Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
+    }
+
+    /// Takes all rows of a strong bucket that are complete, and reads those again whose value may not be the chosen one.
+    async fn settle(&self, run: &mut Run) -> Result<Vec<Entry>, NodeError> {
+        let mut entries = Vec::new();
+        while let Step::Entry(mut entry) = run.merging.step() {
+            // While a partition moves, a value needs a majority of both its lists, and a list asks only one.
+            entry.is_doubtful |= run.view.assignment(entry.place.partition()).next.is_some();
+            entries.push(*entry);
+        }
+        let mut doubtful: Vec<&mut Entry> = entries.iter_mut().filter(|entry| entry.is_doubtful).collect();
+        for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
+            let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.place))).await?;
+            for (entry, object) in some.iter_mut().zip(found) {
+                let (place, object) = (entry.place.clone(), object.map(Arc::unwrap_or_clone).unwrap_or_default());
+                **entry = match self.depth {
+                    Depth::Brief => Entry::brief(place, object, run.kind),
+                    Depth::Whole => Entry::whole(place, object),
+                };
+            }
+        }
+        Ok(entries)
     }
 
     /// By the present view, with those that are not known to be of no use.
@@ -170,7 +203,7 @@ impl Walk {
         };
         let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
-        Ok(Ok(Run { view, merging, here }))
+        Ok(Ok(Run { view, kind: known.kind, merging, here }))
     }
 
     /// All owners: this node, those that answer, those that were silent. Of those that answer it begins with another one

@@ -36,7 +36,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
         }
-        Kind::Strong => return cell::merge(a, b),
+        Kind::Strong | Kind::Register => return cell::merge(a, b),
         Kind::Siblings => concurrent(a, b, &ops),
     };
     if Mutant::MergeDropsASibling.is_on() {

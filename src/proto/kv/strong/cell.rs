@@ -77,6 +77,33 @@ impl Cell {
     }
 }
 
+/// The ballot that an object has accepted, unless it has promised a higher one since.
+#[must_use]
+pub fn settled(object: Option<&Object>) -> Option<Ballot> {
+    let (promised, accepted) = ballots(object);
+    (promised == accepted).then_some(accepted)
+}
+
+/// A value as other kinds of buckets hold it. Its context is its dot.
+#[must_use]
+pub fn plain(value: Sibling) -> Object {
+    Object { context: context_of(value.dot), siblings: vec![value], ops: Vec::new() }
+}
+
+/// What an owner reports to a watch; none for a key that was never written. A value has the context that [`plain`] gives it, so
+/// a promise or a failed condition is no news. Each deletion has a context of its own, or the watch would take it for the last.
+#[must_use]
+pub fn report(object: &Object) -> Option<Context> {
+    let version = object.siblings.get(2).or(object.siblings.get(1).filter(|_| !object.ops.is_empty()))?;
+    Some(context_of(version.dot))
+}
+
+fn context_of(dot: Dot) -> Context {
+    let mut context = Context::new();
+    context.add(dot);
+    context
+}
+
 /// Two owners' cells as one. A state that comes this way under a higher promise is still one that its ballot proposed, and
 /// Paxos allows every later proposer to take it.
 #[must_use]

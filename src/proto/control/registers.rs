@@ -1,0 +1,92 @@
+//! Strong buckets and registers within the control state: what they refuse, and the floors of fences.
+
+use super::rejection::Reason;
+use super::{Applied, Bucket, Refused, State};
+use crate::kv::bucket::{Definition, Kind, NO_TTL};
+use crate::register::{REFUSED_TTL_MS, refused_bucket};
+use crate::tasks::state::FENCE_JUMP;
+use ringfort_base::id::{BucketId, NodeId};
+
+pub(super) fn check_strong(definition: &Definition) -> Result<(), Refused> {
+    let Definition { kind, n, r, w, ttl_ms, .. } = *definition;
+    let majority = n / 2 + 1;
+    match ttl_ms {
+        _ if !kind.is_strong() => Ok(()),
+        Some(_) => Err(Reason::Invalid.because(format!("ttl: {NO_TTL}"))),
+        None if (r, w) == (majority, majority) => Ok(()),
+        None => Err(Reason::Invalid.because(format!(
+            "r and w of a bucket of kind {} are the majority of n, which is {majority}; leave them out",
+            kind.name()
+        ))),
+    }
+}
+
+/// An owner stores a proposal before it knows whether that is chosen, so it cannot log it as a change.
+pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
+    if kind.is_strong() {
+        let why = format!(
+            "bucket `{name}` is of kind {}, which no sink or second site can send; watch or export it",
+            kind.name()
+        );
+        return Err(Reason::Invalid.because(why));
+    }
+    Ok(())
+}
+
+impl State {
+    /// # Errors
+    /// The bucket is a register.
+    pub fn check_no_register(&self, name: &str) -> Result<(), Refused> {
+        if self.buckets.get(name).is_some_and(|bucket| bucket.definition.kind == Kind::Register) {
+            let why =
+                format!("`{name}` is a register, and only the holder of an id writes it; use /v1/register/{name}/ID");
+            return Err(Reason::Conflict.because(why));
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {
+        let refused = Definition { kind: Kind::Lww, ttl_ms: Some(REFUSED_TTL_MS), ..definition.clone() };
+        self.add_bucket(refused_bucket(id), refused);
+        // A lost control state may have had registers. The layout's version has jumped once for each such loss.
+        let floor = self.sections.fences.first_floor.max(self.layout.version / FENCE_JUMP * FENCE_JUMP);
+        self.sections.fences.floors.insert(id, floor);
+    }
+
+    pub(super) fn remove_register(&mut self, id: BucketId) {
+        if !self.sections.fences.floors.contains_key(&id) {
+            return;
+        }
+        let fences = &mut *self.sections.fences;
+        fences.first_floor = fences.first_floor.max(fences.floors.remove(&id).unwrap_or(0) + FENCE_JUMP);
+        self.buckets.remove(&refused_bucket(id));
+        self.tasks.lives.forget(id);
+    }
+
+    pub(super) fn raise_fences(&mut self, name: String, floor: u64) -> Result<Applied, Refused> {
+        let id = self.buckets.get(&name).map(|bucket| bucket.id);
+        let known = id.and_then(|id| self.sections.fences.floors.get_mut(&id));
+        let known = known.ok_or(Refused::NotFound { what: "bucket", name })?;
+        *known = floor.max(*known).saturating_add(FENCE_JUMP);
+        Ok(Applied::Changed)
+    }
+
+    /// Ends all fences of the registers whose rows may have gone back, and the lives that hold ids there.
+    pub(super) fn void_fences(&mut self, may_have_lost: impl Fn(&Self, &Bucket) -> bool) {
+        let registers = self.buckets.values().filter(|bucket| bucket.definition.kind == Kind::Register);
+        for id in registers.filter(|bucket| may_have_lost(self, bucket)).map(|bucket| bucket.id).collect::<Vec<_>>() {
+            self.sections.fences.floors.entry(id).and_modify(|floor| *floor = floor.saturating_add(FENCE_JUMP));
+            self.tasks.lives.retire_all_of(id);
+        }
+    }
+
+    /// A node has lost its disk, and the other owners may not have all that it had.
+    pub(super) fn void_fences_held_only_by(&mut self, node: NodeId) {
+        self.void_fences(|state, &Bucket { numbers, .. }| {
+            state
+                .layout
+                .assignments()
+                .any(|(_, it)| it.is_owner(node, numbers) && it.now.is_synced(node) && !it.is_elsewhere(node, numbers))
+        });
+    }
+}

@@ -1,0 +1,105 @@
+//! What a proposer or reader asks the owners of a strong key, and their answers. Variants are appended, never reordered.
+
+use serde::{Deserialize, Serialize};
+
+use super::cell::Ballot;
+use super::proposer::End;
+use crate::kv::object::{Object, Stamp};
+use crate::message::WireKey;
+use ringfort_base::id::NodeId;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    pub place: WireKey,
+    pub epoch: u64,
+    /// The sender's purge floor when the proposal began.
+    pub floor: u64,
+    pub step: Step,
+}
+
+/// `known` is a ballot whose state the sender holds, so that the answer need not carry it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    Look { known: Option<Ballot> },
+    Prepare { ballot: Ballot, known: Option<Ballot> },
+    Accept(Object),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// The durable cell; after [`Step::Prepare`] with the promise.
+    Holds(Option<Box<Object>>),
+    /// The owner's cell has the state of `known`. After [`Step::Look`] it has also promised nothing since.
+    HoldsKnown,
+    Accepted,
+    Rejected(Stamp),
+    Failed,
+    /// The owner knows a newer epoch, or this higher floor.
+    Outdated {
+        floor: u64,
+    },
+}
+
+/// How a request ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decided {
+    pub end: End,
+    pub accepted_by: Vec<NodeId>,
+    /// Other requests waited for the same key, so the next one should be handed over too.
+    pub was_crowded: bool,
+}
+
+impl Question {
+    /// Its bytes on the wire, or a few more.
+    #[must_use]
+    pub fn bytes_about(&self) -> usize {
+        let proposal = if let Step::Accept(proposal) = &self.step { proposal.bytes_about() } else { 0 };
+        self.place.len() + 96 + proposal
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::causal::{Actor, Dot};
+    use crate::kv::key::{IndexKey, Key};
+    use crate::kv::object::{Action, Condition, Memory};
+    use crate::kv::strong::cell::Cell;
+    use crate::kv::strong::operation::{Keeping, Operation, Request};
+    use ringfort_base::codec::{self, Blob};
+    use ringfort_base::id::{BucketId, Incarnation, OpId};
+
+    #[test]
+    fn a_stored_cell_and_the_messages_keep_their_bytes() {
+        let dot = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(2) }, counter: 3 };
+        let (ballot, place) =
+            (Ballot { stamp: Stamp(4), dot }, IndexKey::new(BucketId(5), &Key::new(vec![b'k']).unwrap()));
+        let action = Action::Put { content_type: "t".to_owned(), body: Blob(b"v"[..].into()), ttl_ms: None };
+        let operation = Operation::Write { action, condition: Condition::Absent, name: Some(OpId(6)) };
+        let keeping = Keeping { memory: Memory { now_ms: 7, just_begun: false }, proposal_ms: 8, name_ms: 9 };
+        let mut cell = Cell { promised: ballot, accepted: ballot, ..Cell::of(None) };
+        let (outcome, _) = cell.state.apply(&operation, dot, ballot.stamp, keeping);
+        cell.state.note(ballot, keeping);
+        let stored = cell.clone().into_object().encode(&place);
+        assert_eq!(codec::hex(&stored), "GOLD1");
+        assert_eq!(Cell::of(Some(&Object::decode(&place, &stored).unwrap())), cell);
+
+        let steps = [
+            Step::Look { known: None },
+            Step::Prepare { ballot, known: Some(ballot) },
+            Step::Accept(Object::default()),
+        ];
+        let answers = [
+            Answer::Holds(None),
+            Answer::HoldsKnown,
+            Answer::Accepted,
+            Answer::Rejected(Stamp(4)),
+            Answer::Failed,
+            Answer::Outdated { floor: 1 },
+        ];
+        let request = Request { operation, tried: vec![(ballot, outcome.clone())] };
+        let decided = Decided { end: End::Done(outcome), accepted_by: vec![NodeId(1)], was_crowded: true };
+        let questions = steps.map(|step| Question { place: WireKey::from(&place), epoch: 1, floor: 2, step });
+        assert_eq!(codec::hex(&postcard::to_stdvec(&(questions, answers, request, decided)).unwrap()), "GOLD2");
+    }
+}

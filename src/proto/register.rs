@@ -1,0 +1,135 @@
+//! A register gives each id one holder. An id is a strong key whose value is a [`Row`], and every change is a compare-and-set
+//! on it. So only the holder of the latest fence can save, whatever the clocks and heartbeats say. Those only decide when a
+//! rival may take the id (`tasks::lives`).
+//!
+//! Rows are never removed, so their fences only rise. Where rows may have gone back, as after a restore, the register's *floor*
+//! jumps: a fence at or below it is void, and the next one is above it.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::kv::object::coding;
+use crate::tasks::program::Life;
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::BucketId;
+use ringfort_base::time;
+
+/// How long a refused state is kept.
+pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
+
+/// The internal bucket with the refused states of a register.
+#[must_use]
+pub fn refused_bucket(register: BucketId) -> String {
+    format!("~refused.{}", register.0)
+}
+
+/// The least floor of a restored register. The backup does not know what an earlier restore of it gave out, but the clock
+/// runs faster than any id is taken. The fences stay below 2^53, which JavaScript can count.
+#[must_use]
+pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
+    saved.max(wall_ms.saturating_mul(1000))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Fences {
+    /// Of a new register: above all fences of removed ones.
+    pub first_floor: u64,
+    pub floors: BTreeMap<BucketId, u64>,
+}
+
+/// A state as its program saved it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stored {
+    /// Joined with the coding of the body: see [`coding`].
+    pub content_type: String,
+    pub body: Blob,
+}
+
+/// What is stored for an id. It is JSON, so that lists, watches and exports show it as they show any value.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Row {
+    pub fence: u64,
+    /// The text of a life, which may be over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<String>,
+    #[serde(default, deserialize_with = "also_null", skip_serializing_if = "Option::is_none")]
+    state: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state_b64: Option<String>,
+}
+
+/// `null` is a state, not the lack of one.
+fn also_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    Box::deserialize(deserializer).map(Some)
+}
+
+impl Row {
+    /// The life that took it last, unless that has let go or its fence is void.
+    #[must_use]
+    pub fn holder(&self, floor: u64) -> Option<&str> {
+        self.holder.as_deref().filter(|_| self.fence > floor)
+    }
+
+    #[must_use]
+    pub fn may_save(&self, fence: u64, floor: u64) -> bool {
+        fence == self.fence && self.holder(floor).is_some()
+    }
+
+    pub fn take(&mut self, life: &Life, floor: u64, wall_ms: u64) {
+        self.fence = self.fence.max(floor) + 1;
+        (self.holder, self.since) = (Some(life.to_string()), Some(time::rfc3339(wall_ms)));
+    }
+
+    pub fn free(&mut self) {
+        (self.holder, self.since) = (None, None);
+    }
+
+    #[must_use]
+    pub fn state(&self) -> Option<Stored> {
+        let json = self.state.as_ref().map(|json| json.get().as_bytes().to_vec());
+        let body = json.or_else(|| codec::from_base64(self.state_b64.as_ref()?))?;
+        let [content_type, coded] =
+            [&self.content_type, &self.content_encoding].map(|it| it.as_deref().unwrap_or_default());
+        Some(Stored { content_type: coding::join(content_type, coded).ok()?, body: Blob(body.into()) })
+    }
+
+    /// Bytes of the state.
+    #[must_use]
+    pub fn size(&self) -> Option<u64> {
+        let of_base64 = || self.state_b64.as_ref().map(|text| text.trim_end_matches('=').len() * 3 / 4);
+        self.state.as_ref().map(|json| json.get().len()).or_else(of_base64).map(|size| size as u64)
+    }
+
+    pub fn set_state(&mut self, state: Option<&Stored>) {
+        (self.content_type, self.content_encoding, self.state, self.state_b64) = (None, None, None, None);
+        let Some(Stored { content_type, body }) = state else { return };
+        let (content_type, coded) = coding::split(content_type);
+        self.content_type = Some(content_type.to_owned());
+        self.content_encoding = Some(coded.to_owned()).filter(|coded| !coded.is_empty());
+        // The state must come back byte for byte, also from a backup, which has one line for each row.
+        let is_exact = |json: &&RawValue| json.get().len() == body.0.len() && !json.get().contains(['\n', '\r']);
+        self.state = serde_json::from_slice(&body.0).ok().filter(is_exact).map(RawValue::to_owned);
+        self.state_b64 = self.state.is_none().then(|| codec::base64(&body.0));
+    }
+}
+
+/// A state that could not be saved, or that a person has replaced.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RefusedState {
+    pub id_b64: String,
+    pub by: String,
+    pub at: String,
+    /// With the fence that the save named.
+    pub row: Row,
+}
