@@ -405,8 +405,18 @@ fn listed(one: &Listed) -> serde_json::Value {
 fn describe_read() -> Described {
     let consistency = json!({ "enum": ["local", "quorum", "all"] });
     let parameters = vec![
-        describe::query("r", "Replicas that must agree; may only raise the bucket's number", schema::of("replicas"), 2),
-        describe::query("consistency", "Who must agree; local is this node alone", consistency, "quorum"),
+        describe::query(
+            "r",
+            "Replicas that must agree; may only raise the bucket's number. A strong bucket ignores it",
+            schema::of("replicas"),
+            2,
+        ),
+        describe::query(
+            "consistency",
+            "Who must agree; local is this node alone. A strong bucket ignores it: every read is linearizable",
+            consistency,
+            "quorum",
+        ),
         describe::query(
             "sibling",
             "Which of several concurrent values, from 0",
@@ -457,43 +467,52 @@ fn write_parameters() -> Vec<serde_json::Value> {
     vec![
         describe::query(
             "w",
-            "Replicas that must be on disk; may only raise the bucket's number",
+            "Replicas that must be on disk; may only raise the bucket's number, and not that of a strong bucket",
             schema::of("replicas"),
             2,
         ),
-        describe::query("ttl", "Time to live, from 1ms to 3660d", schema::of("duration"), "1h"),
+        describe::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", schema::of("duration"), "1h"),
         describe::header(
             "Ringfort-Context",
-            "The context of the read that this is based on",
+            "The context of the read that this is based on. A strong bucket ignores it",
             describe::text(12 * 1024),
             "AQEB",
         ),
         describe::header("Idempotency-Key", "The same for every retry of one operation", key, "order-1"),
         describe::header(
             "If-Match",
-            "Only where one of these ETags fits",
+            "Only where one of these ETags fits. Only a strong bucket makes this a compare-and-set across all nodes",
             describe::text(4096),
             "\"5d41402abc4b2a76b9719d911017c592\"",
         ),
-        describe::header("If-None-Match", "`*`: only where no value is", describe::text(16), "*"),
+        describe::header(
+            "If-None-Match",
+            "`*`: only where no value is. Only a strong bucket ensures one winner across all nodes",
+            describe::text(16),
+            "*",
+        ),
     ]
 }
 
 fn written() -> Vec<describe::Answer> {
     vec![
-        (200, "On disk", Content::Json("Receipt")),
+        (200, "On disk. In a strong bucket, the answer to a PUT has the new `ETag`", Content::Json("Receipt")),
         (400, "The key, the context or a header is not one", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
         (409, "The idempotency key was used for another request, or there are too many siblings", Content::Problem),
-        (412, "The condition does not hold", Content::Problem),
+        (412, "The condition does not hold; nothing was changed", Content::Problem),
         (413, "The value is larger than 1 MiB, or all values of the key are together", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
-        (422, "A parameter is out of range, or an lww bucket was given a condition", Content::Problem),
+        (
+            422,
+            "A parameter is out of range, an lww bucket was given a condition, or a strong one a `ttl`",
+            Content::Problem,
+        ),
         (428, "A deletion needs the context of a read", Content::Problem),
         (429, "Too many idempotency keys for this key", Content::Problem),
         (500, "What is stored for this key is damaged", Content::Problem),
-        (504, "Whether the write is stored is unknown", Content::Problem),
+        (504, "Whether the write is stored is unknown; it may still take effect later", Content::Problem),
         (507, "The disk is full; nothing was stored", Content::Problem),
     ]
 }

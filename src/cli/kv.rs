@@ -21,6 +21,9 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
+        /// Print its ETag on a line before it, for `--if-match`
+        #[arg(long)]
+        etag: bool,
     },
     /// Store a value; returns when it is on disk
     Put {
@@ -39,6 +42,12 @@ pub enum KvCommand {
         /// Add this value and keep those that are there; only in buckets of kind `siblings`
         #[arg(long)]
         blind: bool,
+        /// Store it only if the key still has this ETag, else exit with 65; for buckets of kind `strong`
+        #[arg(long, value_name = "ETAG", value_parser = quoted)]
+        if_match: Option<String>,
+        /// Store it only if the key has no value, else exit with 65; for buckets of kind `strong`
+        #[arg(long, conflicts_with = "if_match")]
+        if_absent: bool,
     },
     /// Store a value under a new key that sorts by time, and print the key
     Append {
@@ -62,6 +71,9 @@ pub enum KvCommand {
         bucket: String,
         /// The key
         key: String,
+        /// Delete it only if it still has this ETag, else exit with 65; for buckets of kind `strong`
+        #[arg(long, value_name = "ETAG", value_parser = quoted)]
+        if_match: Option<String>,
     },
     /// List keys in byte order; control characters are escaped, and --json gives the exact keys
     Ls {
@@ -71,6 +83,15 @@ pub enum KvCommand {
         #[arg(long, default_value = "")]
         prefix: String,
     },
+}
+
+/// An ETag has quotes, but a shell takes them away.
+fn quoted(etag: &str) -> Result<String, &'static str> {
+    match etag.trim_matches('"') {
+        "" => Err("it is empty; `ringfort kv get --etag` prints a key's ETag"),
+        "*" => Ok("*".to_owned()),
+        bare => Ok(format!("\"{bare}\"")),
+    }
 }
 
 fn path(bucket: &str, key: &str) -> String {
@@ -83,7 +104,7 @@ fn path(bucket: &str, key: &str) -> String {
 /// Of the node or the way to it.
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
     match command {
-        KvCommand::Get { bucket, key } => get(client, bucket, key).await,
+        KvCommand::Get { bucket, key, etag } => get(client, bucket, key, *etag).await,
         KvCommand::Append { bucket, value, prefix, content_type, ttl } => {
             let ttl = ttl.as_ref().map(|ttl| format!("&ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
             let path = format!("/v1/kv/{}?prefix={}{ttl}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
@@ -96,18 +117,21 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             }
             Ok(())
         }
-        KvCommand::Put { bucket, key, value, content_type, ttl, blind } => {
+        KvCommand::Put { bucket, key, value, content_type, ttl, blind, if_match, if_absent } => {
             let value = given(value.as_deref())?;
             let ttl = ttl.as_ref().map(|ttl| format!("?ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
             let mut headers = vec![("content-type", content_type.as_str())];
             headers.extend(blind.then_some(("ringfort-context", "none")));
+            headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
+            headers.extend(if_absent.then_some(("if-none-match", "*")));
             let path = format!("{}{ttl}", path(bucket, key));
             let receipt = client.send(Method::PUT, &path, &headers, full(value)).await?.json().await?;
             told(&receipt, "stored", as_json);
             Ok(())
         }
-        KvCommand::Rm { bucket, key } => {
-            let receipt = client.send(Method::DELETE, &path(bucket, key), &[], full("")).await?.json().await?;
+        KvCommand::Rm { bucket, key, if_match } => {
+            let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
+            let receipt = client.send(Method::DELETE, &path(bucket, key), &headers, full("")).await?.json().await?;
             told(&receipt, "deleted", as_json);
             Ok(())
         }
@@ -125,10 +149,14 @@ fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
     value.filter(|text| *text != "-").map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
 }
 
-async fn get(client: &Client, bucket: &str, key: &str) -> Done {
+async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
     let answer = client.send(Method::GET, &path(bucket, key), &[], full("")).await?;
     let several = answer.head.status == StatusCode::MULTIPLE_CHOICES;
+    let etag = answer.header("etag").filter(|_| with_etag).map(str::to_owned);
     let bytes = answer.bytes().await?;
+    if let Some(etag) = etag {
+        output::line(etag);
+    }
     output::raw(&bytes).map_err(|error| Failure::io("standard output", &error))?;
     if several {
         return Err(Failure::new(Exit::CheckWarned, "this key has several concurrent values; they are listed above"));
@@ -142,7 +170,8 @@ fn told(receipt: &Value, done: &str, as_json: bool) {
     } else {
         let owners = receipt.get("acked_by").and_then(Value::as_array).into_iter().flatten();
         let owners = owners.map(Value::to_string).collect::<Vec<_>>().join(", ");
-        output::note(format_args!("{done}; on the disk of machine {owners}"));
+        let etag = receipt.get("etag").and_then(Value::as_str).map(|etag| format!("; ETag {etag}")).unwrap_or_default();
+        output::note(format_args!("{done}; on the disk of machine {owners}{etag}"));
         if let Some(count) = receipt.get("siblings") {
             output::note(format_args!(
                 "this key has {count} values side by side now; the next plain write replaces them all"

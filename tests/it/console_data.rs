@@ -213,6 +213,37 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
 }
 
 #[tokio::test]
+async fn the_wizard_makes_strong_buckets_and_registers_and_the_editor_writes_strong_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_node, client) = node(&dir).await;
+    for (kind, said) in [("strong", "Compare-and-set holds"), ("register", "holder")] {
+        let asked = format!("/data/new?name={kind}&loss=yes&stale=yes&writers={kind}");
+        let refused = page(&client, &format!("{asked}&ttl=1h")).await;
+        assert!(
+            refused.contains("cannot delete values by time") && refused.contains("Nothing is made yet"),
+            "{refused}"
+        );
+        let shown = page(&client, &asked).await;
+        assert!(shown.contains(&format!("create {kind} --kind {kind} --n 3 --class losable<")), "{shown}");
+        landed(&client, Form::find(&shown, "/data/new", 1).send(&client).await).await;
+        let made = get(&client, &format!("/v1/buckets/{kind}")).await.json();
+        assert_eq!((&made["kind"], &made["r"], &made["w"]), (&json!(kind), &json!(2), &json!(2)));
+        let about = page(&client, &format!("/data/{kind}/about")).await;
+        assert!(about.contains(said) && about.contains("In a network split"), "{about}");
+        assert_eq!(about.contains("multipart/form-data"), kind == "strong", "a register takes no import");
+    }
+    let blank = page(&client, "/data/strong/new").await;
+    let new = Form::find(&blank, "/data/strong/new", 0).with("key", "k").with("value", "1");
+    landed(&client, new.send(&client).await).await;
+    let editor = page(&client, "/data/strong/key?k=k&edit=0").await;
+    assert!(!blank.contains("value-ttl") && !editor.contains("value-ttl"));
+    let edit = Form::find(&editor, "/key?k=k", 0).with("value", "2");
+    landed(&client, edit.send(&client).await).await;
+    assert_eq!((edit.with("value", "3").send(&client).await.status, new.send(&client).await.status), (409, 409));
+    assert_eq!(get(&client, "/v1/kv/strong/k").await.text(), "2");
+}
+
+#[tokio::test]
 async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;

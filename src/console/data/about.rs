@@ -11,6 +11,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
 use ringfort_http::host;
 use ringfort_node::Node;
+use ringfort_proto::kv::bucket::Kind;
 
 /// Bytes of the form: a name.
 const FORM_BYTES_MAX: usize = 4 * 1024;
@@ -39,6 +40,8 @@ struct About {
     columns: Vec<String>,
     said: PageNotes,
     import_lines: String,
+    /// A register takes writes only from the holders of its ids.
+    takes_imports: bool,
 }
 
 /// `GET /data/{bucket}/about`.
@@ -67,6 +70,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         columns: view.columns.clone(),
         said,
         import_lines: snippets::import(origin, bucket),
+        takes_imports: definition.kind != Kind::Register,
         bucket: bucket.to_owned(),
     };
     page::render_as(status, &template)

@@ -194,6 +194,7 @@ struct NewKey {
     bucket: String,
     bucket_url: String,
     editor: Option<Editor>,
+    takes_ttl: bool,
 }
 
 /// `GET /data/{bucket}/new`.
@@ -209,7 +210,8 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 fn ask_again(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, editor: Editor) -> Answer {
     let page = Page::new(node, visit, Section::Data, "New key");
     let bucket_url = data::bucket_url(bucket);
-    page::render_as(status, &NewKey { page, bucket: bucket.to_owned(), bucket_url, editor: Some(editor) })
+    let takes_ttl = !node.control().bucket_here(bucket)?.definition.kind.is_strong();
+    page::render_as(status, &NewKey { page, bucket: bucket.to_owned(), bucket_url, editor: Some(editor), takes_ttl })
 }
 
 /// `POST /data/{bucket}/new`: the key is in the form.

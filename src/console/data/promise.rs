@@ -11,6 +11,8 @@ pub struct Promise {
     pub read: String,
     /// What becomes of two writers at once.
     pub writers: &'static str,
+    /// What a network split does, if the bucket needs a majority.
+    pub split: Option<&'static str>,
     /// What is dropped first.
     pub class: &'static str,
     /// How long a value lives.
@@ -42,16 +44,20 @@ pub fn of(definition: &Definition) -> Promise {
                 "If two devices write the same key at the same moment, both values are kept until somebody merges them."
             }
             Kind::Lww => "If two devices write the same key at the same moment, the later one stays.",
-            Kind::Strong | Kind::Register => {
-                "If two devices write the same key at the same moment, the machines agree on an order."
-            }
-        },
+            Kind::Strong => "If two devices write the same key at the same moment, the machines agree which is first. Compare-and-set holds across all machines.",
+Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
+},
+        split: kind.is_strong().then_some(
+            "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
+        ),
         class: match class {
             Class::Losable => "Under overload, requests for this data are refused first.",
             Class::Normal => "Under overload, requests for this data are treated like most others.",
             Class::Critical => "Under overload, requests for this data are refused last.",
         },
         life: match life(ttl_ms) {
+            None if kind == Kind::Register => "An id and its last state stay until the register is removed.".to_owned(),
+            None if kind == Kind::Strong => "A value stays until it is deleted. It cannot have a time to live.".to_owned(),
             None => "A value stays until it is deleted.".to_owned(),
             Some(life) => format!("A value is deleted {life} after it was written."),
         },
@@ -92,7 +98,8 @@ pub fn kind_words(kind: Kind) -> &'static str {
     match kind {
         Kind::Siblings => "both values are kept",
         Kind::Lww => "the later one stays",
-        Kind::Strong | Kind::Register => "the machines agree on an order",
+        Kind::Strong => "the machines agree which is first",
+        Kind::Register => "only the holder writes",
     }
 }
 

@@ -63,6 +63,7 @@ struct KeyPage {
     /// What a change is based on.
     base: Base,
     editor: Option<Editor>,
+    takes_ttl: bool,
     keep_url: String,
     delete_url: String,
     owners: String,
@@ -204,6 +205,7 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
         others: look.others(from, room, live.len()),
         views: look.views(),
         editor,
+        takes_ttl: !node.control().bucket_here(bucket)?.definition.kind.is_strong(),
         keep_url: data::key_url(bucket, "keep", key.as_bytes()),
         delete_url: data::key_url(bucket, "delete", key.as_bytes()),
         owners: place.owners.iter().map(name).collect::<Vec<_>>().join(", "),

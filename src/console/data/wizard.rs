@@ -27,7 +27,7 @@ struct Answers {
     loss: String,
     /// May a read be stale? `yes`, `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`.
+    /// Who else writes the same key? `nobody`, `others`, or the kind `strong` or `register`.
     writers: String,
     /// After how long it is gone; empty for never.
     ttl: String,
@@ -69,6 +69,15 @@ impl Answers {
         }
     }
 
+    fn kind(&self) -> Kind {
+        match self.writers.as_str() {
+            "nobody" => Kind::Lww,
+            "strong" => Kind::Strong,
+            "register" => Kind::Register,
+            _ => Kind::Siblings,
+        }
+    }
+
     /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind by who else writes.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
         let (n, w, class) = match self.loss.as_str() {
@@ -76,8 +85,12 @@ impl Answers {
             "never" => (5, 3, Class::Critical),
             _ => (3, 2, Class::Normal),
         };
-        let r = if self.stale == "yes" { 1 } else { n - w + 1 };
-        let kind = if self.writers == "nobody" { Kind::Lww } else { Kind::Siblings };
+        let (kind, majority) = (self.kind(), n / 2 + 1);
+        let (r, w) = match self.stale.as_str() {
+            _ if kind.is_strong() => (majority, majority),
+            "yes" => (1, w),
+            _ => (n - w + 1, w),
+        };
         Definition { kind, n, r, w, ttl_ms, class }
     }
 }
@@ -135,6 +148,9 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
         Ok(()) => None,
     };
     let (ttl_ms, wrong_ttl) = match data::ttl_ms(&answers.ttl) {
+        Ok(Some(_)) if answers.kind().is_strong() => {
+            (None, Some("A strong bucket or a register cannot delete values by time. Leave this empty.".to_owned()))
+        }
         Ok(ttl_ms) => (ttl_ms, None),
         Err(wrong) => (None, Some(wrong)),
     };
@@ -149,7 +165,8 @@ fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let Definition { n, r, w, .. } = definition;
     let ttl = if answers.ttl.is_empty() { String::new() } else { format!(" --ttl {}", answers.ttl) };
     let name = &answers.name;
-    let command = format!("ringfort bucket create {name} --kind {kind} --n {n} --r {r} --w {w} --class {class}{ttl}");
+    let quorums = if definition.kind.is_strong() { String::new() } else { format!(" --r {r} --w {w}") };
+    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}");
     Outcome { promise: promise::of(&definition), definition, command }
 }
 
@@ -163,11 +180,11 @@ mod tests {
     fn every_combination_of_answers_is_a_valid_bucket_and_weak_only_where_stale_is_fine() {
         for loss in ["yes", "no", "never"] {
             for stale in ["yes", "no"] {
-                for writers in ["nobody", "others"] {
+                for writers in ["nobody", "others", "strong", "register"] {
                     let form = Form::parse(&format!("name=a&loss={loss}&stale={stale}&writers={writers}")).unwrap();
                     let definition = Answers::of(&form).definition(None);
                     assert_eq!(definition.check(), Ok(()), "{loss} {stale}");
-                    assert_eq!(definition.is_weak(), stale == "yes", "{loss} {stale}");
+                    assert_eq!(definition.is_weak(), stale == "yes" && !definition.kind.is_strong(), "{loss} {stale}");
                     assert_eq!(definition.kind == Kind::Lww, writers == "nobody");
                 }
             }

@@ -38,6 +38,7 @@ const PAGES: &[(&str, &str)] = &[
     ("data", "/data"),
     ("bucket-new", "/data/new"),
     ("bucket-new-judged", "/data/new?name=meters&loss=yes&stale=yes&writers=nobody&ttl=30d"),
+    ("bucket-new-strong", "/data/new?name=accounts&writers=strong"),
     ("bucket-new-wrong", "/data/new?name=Not+A+Name&loss=no&stale=no&writers=others&ttl=soon"),
     ("keys", "/data/airports"),
     ("keys-prefix", "/data/airports?prefix=EDD"),

@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("the condition does not hold for what is stored now")]
     ConditionFailed,
     /// A condition in an `lww` bucket, where the answer could not be kept.
-    #[error("an lww bucket cannot keep a condition: two writers could both be told yes and one would be lost")]
+    #[error("an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`")]
     ConditionOnLww,
     /// A deletion without a context, as nodes of release 0.1.0 refuse it: its place on the wire.
     #[error("a deletion needs the context of the read that it is based on")]
