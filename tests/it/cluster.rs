@@ -44,10 +44,14 @@ pub fn free_ports(count: u16) -> u16 {
 
 impl Cluster {
     pub async fn start(nodes: u16) -> Self {
+        Self::start_of(support::BINARY, nodes).await
+    }
+
+    pub async fn start_of(binary: &str, nodes: u16) -> Self {
         let dir = tempfile::tempdir().unwrap();
         // Cuts nothing as long as it is not there.
         let cuts = dir.path().join("cuts");
-        let mut command = Command::new(support::BINARY);
+        let mut command = Command::new(binary);
         // What the nodes print is looked for in its log.
         command.args(["dev", "-v", "--nodes", &nodes.to_string(), "--port", &free_ports(18).to_string(), "--data"]);
         command.arg(dir.path().join("d")).current_dir(dir.path()).env(CUT_FILE, cuts);

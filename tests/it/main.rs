@@ -74,6 +74,7 @@ mod sign_in;
 mod sinks;
 mod site;
 mod sources;
+mod strong;
 mod styles;
 mod supervised;
 mod support;

@@ -34,6 +34,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     let features = [
         ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
         ("PUT", "/v1/documents/tariff", "{}"),
+        ("PUT", "/v1/buckets/accounts", r#"{"kind":"strong"}"#),
         ("PUT", "/v1/sources/feed", source.as_str()),
         ("PUT", "/v1/sinks/erp", r#"{"buckets":["watched"],"to":"pull"}"#),
         ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),
