@@ -104,7 +104,7 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     state.apply(Command::Task(retire.clone())).unwrap();
     let stored = postcard::to_stdvec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
-    assert_eq!(codec::hex(&stored[stored.len() - 44..]), "GOLD3");
+    assert_eq!(codec::hex(&stored[stored.len() - 45..]), "06040001010007250118303030303030303030303030303030312e333030302e6731026731b817010001010102");
     let enrol = TaskCommand::Enrol { life: life(1), url: Some("u".to_owned()), register };
     let commands =
         [Command::Task(enrol), Command::Task(retire), Command::RaiseFences { register: "r".to_owned(), floor: 5 }];

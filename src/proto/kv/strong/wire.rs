@@ -81,7 +81,7 @@ mod tests {
         let (outcome, _) = cell.state.apply(&operation, dot, ballot.stamp, keeping);
         cell.state.note(ballot, keeping);
         let stored = cell.clone().into_object().encode(&place);
-        assert_eq!(codec::hex(&stored), "GOLD1");
+        assert_eq!(codec::hex(&stored), "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870");
         assert_eq!(Cell::of(Some(&Object::decode(&place, &stored).unwrap())), cell);
 
         let steps = [
