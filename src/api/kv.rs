@@ -270,10 +270,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
     let options = options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let content_type = content_type(&parts.headers)?;
-    if parts.headers.contains_key(header::CONTENT_RANGE) {
-        let detail = "a value is written whole: send all of it, without Content-Range; nothing was changed";
-        return Err(Problem::bad_request("partial_value", detail));
-    }
+    check_whole(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     match node.keys().put(&bucket, key.clone(), action, options).await {
@@ -283,6 +280,14 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Json<Re
         }
         Err(error) => Err(error.into()),
     }
+}
+
+pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.contains_key(header::CONTENT_RANGE) {
+        let detail = "a value is written whole: send all of it, without Content-Range; nothing was changed";
+        return Err(Problem::bad_request("partial_value", detail));
+    }
+    Ok(())
 }
 
 /// The gate has checked that the caller reaches the key, but only for a write.
@@ -363,7 +368,13 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
 /// `GET /v1/kv/{bucket}`.
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let bucket = path::bucket(uri.path())?;
-    let query = Query::parse(&uri, &["prefix", "after", "after_b64", "limit"])?;
+    let (range, limit) = range(&Query::parse(&uri, &["prefix", "after", "after_b64", "limit"])?)?;
+    let found = node.keys().list(&bucket, range, limit).await?;
+    Ok(Json(page("keys", found.keys.iter().map(listed).collect(), found.next)).into_response())
+}
+
+/// The keys that a list is asked for, and how many of them.
+pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => return Err(Problem::bad_request("bad_parameter", "give after or after_b64, not both")),
         (None, Some(text)) => {
@@ -371,21 +382,21 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Response, Proble
         }
         (after, None) => after.unwrap_or_default().to_vec(),
     };
-    let limit = query.number::<usize>("limit")?.unwrap_or(LIST_PAGE_MAX);
-    if !(1..=LIST_PAGE_MAX).contains(&limit) {
-        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
-    }
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let page = node.keys().list(&bucket, Range { prefix, after, way: Way::Forward }, limit).await?;
-    let keys: Vec<_> = page.keys.iter().map(listed).collect();
-    let document = match page.next {
-        None => json!({ "keys": keys, "next": null }),
-        Some(next) => match String::from_utf8(next) {
-            Ok(next) => json!({ "keys": keys, "next": next }),
-            Err(bytes) => json!({ "keys": keys, "next": null, "next_b64": codec::base64(bytes.as_bytes()) }),
-        },
-    };
-    Ok(Json(document).into_response())
+    Ok((Range { prefix, after, way: Way::Forward }, limit(query, LIST_PAGE_MAX)?))
+}
+
+pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
+    let limit = Some(query.number("limit")?.unwrap_or(max)).filter(|limit| (1..=max).contains(limit));
+    limit.ok_or_else(|| Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")))
+}
+
+/// A page of a list with its rows under `name`, and the key where it goes on.
+pub(crate) fn page(name: &str, rows: serde_json::Value, next: Option<Vec<u8>>) -> serde_json::Value {
+    match next.map(String::from_utf8).transpose() {
+        Ok(next) => json!({ name: rows, "next": next }),
+        Err(bytes) => json!({ name: rows, "next": null, "next_b64": codec::base64(bytes.as_bytes()) }),
+    }
 }
 
 fn listed(one: &Listed) -> serde_json::Value {
@@ -492,7 +503,7 @@ fn written() -> Vec<describe::Answer> {
     ]
 }
 
-fn describe_list() -> Described {
+pub(crate) fn describe_list() -> Described {
     let limit = json!({ "type": "integer", "minimum": 1, "maximum": LIST_PAGE_MAX });
     let base64 = json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" });
     let parameters = vec![

@@ -22,6 +22,7 @@ pub mod logs;
 pub mod nodes;
 mod openapi;
 mod presence;
+mod register;
 pub mod rescue;
 pub mod ring;
 pub mod routes;

@@ -141,7 +141,7 @@ fn limits_in_words(route: &Route) -> &'static str {
         Touches::Everything => " Closed to tokens that are limited to a part of the data.",
         Touches::Bucket => " A token that is limited to a part of the data needs the whole bucket.",
         Touches::Keys => " A token that is limited to a part of the data has to give a `prefix` within it.",
-        Touches::Nothing | Touches::Key | Touches::Definition | Touches::Each => "",
+        Touches::Nothing | Touches::Key | Touches::Id | Touches::Definition | Touches::Each => "",
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     admin, audit, backup, batch, bucket, bundle, cluster, config, crashes, describe, events, kv, logs, nodes, openapi,
     rescue, ring, shared, sinks, sources, status, tasks, timeline, transfer, update,
 };
-use crate::{cache, presence};
+use crate::{cache, presence, register};
 use crate::{documents, routing as route_table};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -24,6 +24,7 @@ use ringfort_proto::access::scope::Need;
 static FILES: &[&Routes] = &[
     &kv::ROUTES,
     &batch::ROUTES,
+    &register::ROUTES,
     &admin::ROUTES,
     &audit::ROUTES,
     &backup::ROUTES,

@@ -48,6 +48,12 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         "number" => (of("positive"), "The version", "43"),
         "path" => (of("text"), "What the rules of the routing table are matched against", "stations/EDDF"),
         "name" => (of("name"), "The name", "alice"),
+        "id" if route.starts_with("/v1/register/") => (
+            json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX }),
+            "One percent-encoded path segment: 1 to 1024 bytes of any kind, a slash as %2F",
+            "dev-4711",
+        ),
+        "kept" => (of("text"), "The `name` of the refused state", "0000000000000001-5d41402abc4b2a76"),
         "id" if route.contains("{bucket}") => {
             (json!({ "type": "string", "minLength": 1 }), "Everything behind the bucket's slash", "EDDF")
         }

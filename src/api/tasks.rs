@@ -11,6 +11,7 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use ringfort_http::reach::Touches;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
@@ -143,11 +144,12 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
         Endpoint::new(
             Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || {
-                routing::put(beat_program)
-            }),
+                routing::put(beat_program) })
+// A gateway needs a life also if its token is limited to one register.
+.touching(Touches::Nothing),
             || {
                 let renewed = (200, "Its life, and the fences of its tries by task", Content::Json("ProgramLease"));
-                let taken = (409, "`name_taken`: another process has this name", Content::Problem);
+                let taken = (409, "`name_taken`: another process has this name; `life_over`: its ids in registers went to others, so forget them and begin a new life", Content::Problem);
                 with_body("ProgramBeat", json!({ "patience": "10s" }), &[renewed, taken])
             },
         ),

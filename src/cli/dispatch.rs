@@ -3,7 +3,7 @@
 use crate::documents;
 use crate::site;
 use crate::watch;
-use crate::{cache, presence, sinks};
+use crate::{cache, presence, register, sinks};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -78,6 +78,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Document(command) => documents::document(&client()?, command, as_json).await,
         Command::Route(command) => documents::route(&client()?, command, as_json).await,
         Command::Presence(command) => presence::presence(&client()?, command, as_json).await,
+        Command::Register(command) => register::register(&client()?, command, as_json).await,
         Command::Cache(options) => cache::cache(&client()?, options).await,
         Command::Task(command) => tasks::task(&client()?, command, as_json).await,
         Command::Programs => tasks::programs(&client()?, as_json).await,

@@ -37,6 +37,7 @@ pub mod plan;
 pub mod presence;
 pub mod prompt;
 pub mod recover;
+pub mod register;
 pub mod rescue;
 pub mod secret;
 pub mod shared;
@@ -141,7 +142,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Data", &["bucket", "kv", "watch", "import", "source", "sink", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
-    ("Presence and cache", &["presence", "cache"]),
+    ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
     ("Access", &["user", "token", "audit", "ca"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update", "site"]),
@@ -282,6 +283,9 @@ pub enum Command {
     /// Which devices are online, and at which machine
     #[command(subcommand)]
     Presence(presence::PresenceCommand),
+    /// Which program holds which id, and the states that were refused
+    #[command(subcommand)]
+    Register(register::RegisterCommand),
     /// Print a cached result; on a miss, compute it with a command
     Cache(cache::CacheArguments),
     /// Run a command on one machine at a time; another takes over if it fails

@@ -21,6 +21,7 @@ pub mod imports;
 pub mod keys;
 pub mod preview;
 pub mod promise;
+pub mod register;
 pub mod snippets;
 pub mod upload;
 pub mod value;

@@ -14,7 +14,7 @@ const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
     let path = request.uri().path();
-    let is_data = ["/v1/kv/", "/v1/changes/", "/v1/cache/", "/v1/presence/", "/v1/documents/", "/d/"]
+    let is_data = ["/v1/kv/", "/v1/changes/", "/v1/cache/", "/v1/presence/", "/v1/register/", "/v1/programs/", "/v1/documents/", "/d/"]
         .iter()
         .any(|start| path.starts_with(start))
         || matches!(path, "/v1/batch" | "/v1/nodes");

@@ -17,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use crate::long_poll;
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Direct, RefusedRequest, Route, Row, Table};
-use crate::{admission, cookie, cors, host, origin, reach};
+use crate::{admission, cookie, cors, host, origin, path, reach};
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
 use ringfort_node::access::{BadToken, Caller};
@@ -198,9 +198,11 @@ fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => None,
         StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED => None,
         // Whether there is a value is a question like another.
-        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss") => None,
+        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state") => None,
         // Ordinary steps of a computation for the cache.
         _ if matches!(code, "still_computing" | "sources_changed") => None,
+        // A take is also how a gateway learns where a device belongs.
+        _ if code == "held" => None,
         status if status.is_server_error() => Some(Fault::Ours),
         _ => Some(Fault::Theirs),
     }
@@ -389,8 +391,12 @@ pub async fn not_here(State(gate): State<Gate>, request: Request) -> Response {
 }
 
 fn nothing_here(gate: &Gate, request: &Request) -> Response {
-    let problem =
-        Problem::new(StatusCode::NOT_FOUND, "no_such_path", "nothing is served under this path; see /v1/openapi.json");
+    let detail = if request.uri().path().starts_with(path::REGISTER) {
+        "nothing is served under this path; the id of a register is one path segment, so write a slash in it as %2F"
+    } else {
+        "nothing is served under this path; see /v1/openapi.json"
+    };
+    let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
     let refuse = gate.table.refuse_under(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
     harden(&mut response, None);

@@ -8,6 +8,8 @@ use ringfort_proto::kv::key::Key;
 
 /// `/v1/kv/` and what follows.
 const KV: &str = "/v1/kv/";
+/// Below it are the ids of registers.
+pub const REGISTER: &str = "/v1/register/";
 /// `/v1/where/` and what follows.
 const WHERE: &str = "/v1/where/";
 
@@ -33,6 +35,16 @@ pub fn bucket_and_key_of_where(path: &str) -> Result<(String, Key), Problem> {
 /// A 400 or 414.
 pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
     split(path.splitn(4, '/').nth(3).unwrap_or_default())
+}
+
+/// Those of `/v1/register/{bucket}/{id}` and the paths below it: the id is one segment.
+///
+/// # Errors
+/// A 400 or 414.
+pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
+    let rest = path.strip_prefix(REGISTER).unwrap_or_default();
+    let end = rest.match_indices('/').nth(1).map_or(rest.len(), |(at, _)| at);
+    split(rest.get(..end).unwrap_or_default())
 }
 
 fn split(rest: &str) -> Result<(String, Key), Problem> {

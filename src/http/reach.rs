@@ -16,6 +16,8 @@ pub enum Touches {
     Nothing,
     /// The key in the path.
     Key,
+    /// The id of a register, which is one segment of the path.
+    Id,
     /// Those keys of the bucket in the path that begin with `?prefix=`.
     Keys,
     /// All keys of the bucket in the path.
@@ -41,6 +43,10 @@ pub fn check(caller: &Caller, touches: Touches, uri: &Uri) -> Result<(), Problem
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;
             (caller.reaches(&bucket, key.as_bytes()), "this key is outside")
+        }
+        Touches::Id => {
+            let (bucket, id) = path::register_and_id(uri.path())?;
+            (caller.reaches(&bucket, id.as_bytes()), "this id is outside")
         }
         Touches::Keys => {
             let prefix = query::bytes_of(uri, "prefix")?.unwrap_or_default();

@@ -12,6 +12,7 @@ use axum::{Router, middleware};
 use futures_util::future::BoxFuture;
 use tower_service::Service;
 
+use crate::path;
 use crate::gate;
 use crate::gate::Gate;
 use crate::problem::Problem;
@@ -41,8 +42,8 @@ pub struct Route<S: 'static = Node> {
 /// Answers a request that the gate has let in.
 pub type Direct = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// Below it are the rows that have [`Route::direct`]: `/v1/kv/{bucket}/{*key}`.
-const DIRECT: &str = "/v1/kv/";
+/// Below these are the rows that have [`Route::direct`], each with whether its key may span several segments.
+const DIRECT: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
 
 impl<S> Route<S> {
     #[must_use]
@@ -164,13 +165,15 @@ impl Table {
 
     /// The row of a request that needs no router, and what answers it.
     fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
-        let (bucket, key) = request.uri().path().strip_prefix(DIRECT)?.split_once('/')?;
-        if bucket.is_empty() || key.is_empty() {
+        let path = request.uri().path();
+        let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
+        let (bucket, key) = path.strip_prefix(start)?.split_once('/')?;
+        if bucket.is_empty() || key.is_empty() || (!spans && key.contains('/')) {
             return None;
         }
         let method = request.method().as_str();
         let mut rows = self.rows.iter().filter_map(|row| Some((*row, row.route.direct?)));
-        rows.find(|(row, _)| row.route.method == method)
+        rows.find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
     }
 
     /// What a path takes.

@@ -11,6 +11,7 @@ mod house;
 mod inspect;
 mod pages;
 mod people;
+mod register;
 mod rescue;
 mod sight;
 mod sinks;

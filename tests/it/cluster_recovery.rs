@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
+use crate::register::{self, Gate};
 use crate::support;
 use crate::support::{Ended, call, client, eventually};
 
@@ -150,12 +151,15 @@ async fn a_survivor_goes_on_when_two_of_three_machines_are_gone_and_what_is_old_
         let put = call(&cluster.client(key % 3), "PUT", &format!("/v1/kv/t/k{key}?w=3"), &[], format!("v{key}")).await;
         assert_eq!(put.status, 200, "{put:?}");
     }
+    register::create(&cluster.client(0)).await;
+    let held = Gate::begin(&cluster.client(2), "one", 3600).await.hold("a").await;
     cluster.has_one_history(&[0, 1, 2]).await;
     let kept = cluster.dir.path().join("kept");
     lose_two_of_three(&mut cluster, &kept).await;
     leads_the_next_generation(&cluster).await;
     give_up_data(&cluster).await;
     all_are_read(&cluster.urls()[2], &token).await;
+    register::is_outdated(&cluster.client(2), &held).await;
     let put = call(&cluster.client(2), "PUT", "/v1/kv/t/later", &[], "later").await;
     assert_eq!(put.status, 200, "{put:?}");
 

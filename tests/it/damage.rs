@@ -203,7 +203,7 @@ fn refuses(data: &Path, named: &str) {
 }
 
 /// The doctor names the damage, does nothing without the typed words, and goes on with them.
-fn accept_loss(data: &Path, named: &str) -> String {
+pub fn accept_loss(data: &Path, named: &str) -> String {
     let examined = doctor(data, &[], "");
     assert_eq!(examined.status.code(), Some(3), "{}", text(&examined));
     assert!(text(&examined).contains(named), "{named} is not in:\n{}", text(&examined));

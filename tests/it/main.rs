@@ -64,6 +64,7 @@ mod openapi;
 mod presence;
 mod reach;
 mod refused;
+mod register;
 mod report;
 mod rescue;
 mod revocation;

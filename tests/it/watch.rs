@@ -36,14 +36,14 @@ async fn next(stream: &mut EventStream) -> Event {
     timeout(PATIENCE, skip_beats).await.expect("an event")
 }
 
-async fn change(stream: &mut EventStream) -> Value {
+pub async fn change(stream: &mut EventStream) -> Value {
     let event = next(stream).await;
     assert_eq!(event.name, "change", "{event:?}");
     event.data
 }
 
 /// A stream behind its first reset.
-async fn watch(client: &Client, what: &str) -> EventStream {
+pub async fn watch(client: &Client, what: &str) -> EventStream {
     let mut stream = EventStream::open(client, &format!("/v1/changes/{what}"), "").await.unwrap();
     assert_eq!(next(&mut stream).await.name, "reset");
     stream

@@ -8,6 +8,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use serde::de::IgnoredAny;
 
+use crate::data::register;
 use crate::data::fields::Field;
 use crate::data::preview::{Verbatim, View};
 use crate::data::value::{Base, KeyQuery, Notice};
@@ -199,8 +200,10 @@ struct NewKey {
 /// `GET /data/{bucket}/new`.
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    node.control().bucket_view(&bucket).await?;
     let url = data::bucket_url(&bucket);
+if register::is_one(&node, &bucket).await? {
+ return Ok(page::see_other(&url));
+}
     let form = Form::default();
     let editor = Editor { key: Some(String::new()), infers: true, ..Editor::typed(&form, format!("{url}/new"), url) };
     std::future::ready(ask_again(&node, &visit, StatusCode::OK, &bucket, editor)).await

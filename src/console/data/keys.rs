@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use serde_json::{Map, Value};
 
+use crate::data::register;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
 use ringfort_base::codec::Blob;
@@ -80,7 +81,10 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 /// `GET /data/{bucket}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    let query = Query::parse(&uri, &PARAMETERS)?;
+    if register::is_one(&node, &bucket).await? {
+ return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
+}
+let query = Query::parse(&uri, &PARAMETERS)?;
     let Bucket { id, mut columns, .. } = node.control().bucket_view(&bucket).await?;
     columns.truncate(COLUMNS_MAX);
     let prefix = query.bytes("prefix").unwrap_or_default();

@@ -7,6 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
+use crate::data::register;
 use crate::data::edit::Editor;
 use crate::data::preview::{Preview, View};
 use crate::data::snippets::Snippets;
@@ -142,7 +143,10 @@ pub struct KeyQuery<'a> {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
+    if register::is_one(&node, &bucket).await? {
+ return Box::pin(register::one(&node, &visit, &parts.uri, bucket)).await;
+}
+let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
     let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
     let editor = match (query.number::<usize>("edit")?, &value) {

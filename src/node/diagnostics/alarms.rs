@@ -188,6 +188,7 @@ impl Node {
         found.extend(self.many_rejected());
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
+        found.extend(self.registers().finding(self.me()));
         // Read on another node's screen, "here" is nowhere.
         let (me, called) = (self.me(), self.called());
         for finding in found.iter_mut().filter(|finding| finding.key.subject == me) {

@@ -235,6 +235,7 @@ impl Node {
             ("update", HERE, async { value(self.update_view()) }.boxed()),
             ("sources", HERE, async { Ok(self.sources().for_bundle()) }.boxed()),
             ("sinks", HERE, async { Ok(self.sinks().for_bundle().await) }.boxed()),
+            ("registers", HERE, async { Ok(self.registers().for_bundle()) }.boxed()),
             ("site", HERE, async { Ok(self.site().for_bundle().await) }.boxed()),
             ("figures", ALL, self.figures_of_all().boxed()),
             ("log", ALL, self.last_lines(lines).boxed()),

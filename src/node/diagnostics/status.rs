@@ -228,6 +228,7 @@ impl Node {
         gauges.extend(self.site().gauges());
         gauges.extend(self.cache().gauges());
         gauges.extend(self.presence().gauges());
+        gauges.extend(self.registers().gauges());
         self.0.telemetry.prometheus(&gauges)
     }
 }

@@ -415,6 +415,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::SourceFailed
         | Code::SinkBehind
         | Code::SinkParked
+        | Code::SavesFenced
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -494,6 +495,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::SourceFailed
         | Code::SinkBehind
         | Code::SinkParked
+        | Code::SavesFenced
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

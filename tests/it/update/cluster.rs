@@ -33,6 +33,7 @@ pub async fn level_waits_for_finish(site: &Site) {
         json!({ "from": site.nodes[0].url().await + "/healthz", "bucket": "feed", "every": "400d" }).to_string();
     let features = [
         ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
+        ("PUT", "/v1/buckets/devices", r#"{"kind":"register"}"#),
         ("PUT", "/v1/documents/tariff", "{}"),
         ("PUT", "/v1/sources/feed", source.as_str()),
         ("PUT", "/v1/sinks/erp", r#"{"buckets":["watched"],"to":"pull"}"#),

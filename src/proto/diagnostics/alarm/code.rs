@@ -88,6 +88,8 @@ pub enum Code {
     SinkBehind,
     /// A receiver has rejected changes.
     SinkParked,
+    /// A program saved an id of a register under an old fence.
+    SavesFenced,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -97,7 +99,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 44] = [
+pub const CODES: [Code; 45] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -139,6 +141,7 @@ pub const CODES: [Code; 44] = [
     Code::SiteClockSkew,
     Code::SinkBehind,
     Code::SinkParked,
+    Code::SavesFenced,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -336,6 +339,7 @@ impl Code {
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
             Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
+            Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
             Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),
             Self::SiteClockSkew => {

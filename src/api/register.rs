@@ -1,0 +1,269 @@
+//! `/v1/register`: one holder for each id, saves under a fence, and the states that were refused.
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json, routing};
+use futures_util::FutureExt;
+use serde_json::{Value, json};
+
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_node::register::{Filter, IdView, Release, Save, Stored, Take};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::coding;
+use ringfort_proto::tasks::program::Life;
+
+mod described;
+
+const FENCE: HeaderName = HeaderName::from_static("ringfort-fence");
+const HOLDER: HeaderName = HeaderName::from_static("ringfort-holder");
+const REFUSED_PAGE_MAX: usize = 100;
+
+const ONE: &str = "/v1/register/{bucket}/{id}";
+const KEPT: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", ONE, Need::ReadValues, "Who holds an id, and who is next", || routing::get(look_up))
+                .counted_as(Operation::Get)
+                .touching(Touches::Id)
+                .answered_by(|node, request| Box::pin(look_up(State(node), request).map(IntoResponse::into_response))),
+            described::look_up,
+        ),
+        Endpoint::new(
+            Route::new("POST", ONE, Need::WriteValues, "Take an id, and get its state and a fence", || routing::post(take))
+                .counted_as(Operation::Put)
+                .touching(Touches::Id),
+            described::take,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("PUT", ONE, Need::WriteValues, "Save the state of an id under its fence", || routing::put(save))
+                .counted_as(Operation::Put)
+                .touching(Touches::Id),
+            described::save,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE, Need::WriteValues, "Let an id go", || routing::delete(let_go))
+                .counted_as(Operation::Delete)
+                .touching(Touches::Id),
+            described::let_go,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", || routing::get(state))
+                .counted_as(Operation::Get)
+                .touching(Touches::Id),
+            described::state,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", || routing::get(list))
+                .counted_as(Operation::List)
+                .touching(Touches::Keys),
+            described::list,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/register/{bucket}/{id}/refused", Need::ReadValues, "The refused states of an id", || routing::get(refused))
+                .touching(Touches::Id),
+            described::refused,
+        ),
+        Endpoint::new(
+            Route::new("GET", "/v1/buckets/{name}/refused", Need::ReadValues, "The refused states of a register", || routing::get(refused))
+                .touching(Touches::Bucket),
+            described::refused,
+        ),
+        Endpoint::new(
+            Route::new("GET", KEPT, Need::ReadValues, "Read a refused state", || routing::get(refused_state)).touching(Touches::Id),
+            described::refused_state,
+        ),
+        Endpoint::new(
+            Route::new("DELETE", KEPT, Need::Data, "Discard a refused state", || routing::delete(discard)).touching(Touches::Id),
+            described::change,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/register/{bucket}/{id}/restore", Need::Operate, "Make a refused state the present one, and free the id", || routing::post(restore)),
+            described::restore,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("POST", "/v1/register/{bucket}/{id}/free", Need::Operate, "Take an id away from its holder", || routing::post(free)),
+            described::change,
+        )
+        .without_body(),
+    ],
+    schemas: described::SCHEMAS,
+};
+
+/// The register and the id of a request that takes no parameters.
+fn subject(uri: &Uri) -> Result<(String, Key), Problem> {
+    Query::parse(uri, &[])?;
+    path::register_and_id(uri.path())
+}
+
+fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
+    let Some(text) = kv::text(headers, &FENCE)? else {
+        let detail = "send the header Ringfort-Fence that the take answered; nothing was changed";
+        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "fence_needed", detail));
+    };
+    let bad = || Problem::bad_request("bad_header", "Ringfort-Fence is a whole number from 1; nothing was changed");
+    text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
+}
+
+fn with_members(problem: Problem, members: Value) -> Problem {
+    let Value::Object(members) = members else { return problem };
+    Problem { members, ..problem }
+}
+
+/// A state as it was saved; an empty body without a type if there is none.
+fn served(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
+    let mut response = state.map_or_else(Response::default, |state| {
+        let (content_type, coding) = coding::split(&state.content_type);
+        kv::harmless(content_type, coding, &state.body)
+    });
+    response.headers_mut().insert(FENCE, fence.into());
+    response.headers_mut().extend(etag.map(|etag| (header::ETAG, kv::header_value(etag))));
+    response
+}
+
+fn held(view: IdView) -> Response {
+    let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
+    let place = view.holder.as_ref().map(|it| kv::header_value(it.url.as_ref().unwrap_or(&it.name)));
+    let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
+    let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
+    let mut response = with_members(Problem::new(StatusCode::CONFLICT, "held", detail), members).into_response();
+    response.headers_mut().extend(place.map(|place| (HOLDER, place)));
+    response
+}
+
+async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, Problem> {
+    let (name, id) = path::register_and_id(uri.path())?;
+    let life = Life::parse("as", Query::parse(&uri, &["as"])?.text("as")?.unwrap_or_default())?;
+    // The answer is the state.
+    caller.check(Need::ReadValues)?;
+    Ok(match node.registers().take(&name, &id, &life).await? {
+        Take::Taken { fence, etag, state } => served(state.as_ref(), fence, Some(&etag)),
+        Take::Held(view) => held(*view),
+    })
+}
+
+async fn save(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Problem> {
+    let ((name, id), fence) = (subject(&uri)?, fence_of(&headers)?);
+    let Some(etags) = kv::text(&headers, &header::IF_MATCH)? else {
+        let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; nothing was changed";
+        return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
+    };
+    let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
+    let content_type = kv::content_type(&headers)?;
+    kv::check_whole(&headers)?;
+    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
+    let (etag, mut response) = match node.registers().save(&caller, &name, &id, fence, &etags, state).await? {
+        Save::Saved { etag } => (kv::header_value(&etag), Json(json!({ "outcome": "ok", "fence": fence, "etag": etag })).into_response()),
+        Save::Changed { etag } => {
+            let detail = "another save under this fence came first; nothing was changed";
+            let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
+            (kv::header_value(&etag), with_members(problem, json!({ "etag": etag })).into_response())
+        }
+        Save::Fenced { fence, kept } => {
+            let detail = "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
+            return Err(with_members(Problem::new(StatusCode::CONFLICT, "fenced", detail), json!({ "fence": fence, "kept": kept })));
+        }
+    };
+    response.headers_mut().insert(header::ETAG, etag);
+    Ok(response)
+}
+
+async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
+    let (name, id) = path::register_and_id(uri.path())?;
+    let drops_state = match Query::parse(&uri, &["state"])?.text("state")? {
+        None | Some("keep") => false,
+        Some("drop") => true,
+        Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
+    };
+    match node.registers().let_go(&name, &id, fence_of(&headers)?, drops_state).await? {
+        Release::Done => Ok(StatusCode::NO_CONTENT),
+        Release::Fenced { fence } => {
+            let detail = "this fence no longer holds the id; nothing was changed";
+            Err(with_members(Problem::new(StatusCode::CONFLICT, "fenced", detail), json!({ "fence": fence })))
+        }
+    }
+}
+
+async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
+    let (name, id) = subject(request.uri())?;
+    Ok(Json(node.registers().look_up(&name, &id).await?.0))
+}
+
+async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+    let (name, id) = subject(&uri)?;
+    let (view, state) = node.registers().look_up(&name, &id).await?;
+    let state = state.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
+    Ok(served(Some(&state), view.fence, view.etag.as_deref()))
+}
+
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+    let query = Query::parse(&uri, &["prefix", "by", "after", "after_b64", "limit"])?;
+    let (range, limit) = kv::range(&query)?;
+    let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
+    let (ids, next) = node.registers().list(&path::segment(uri.path(), 2)?, filter).await?;
+    Ok(Json(kv::page("ids", json!(ids), next)))
+}
+
+/// Serves both lists: of one id, and of the whole register.
+async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+    let (name, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["after", "limit"])?);
+    let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
+    let (after, limit) = (query.text("after")?.unwrap_or_default(), kv::limit(&query, REFUSED_PAGE_MAX)?);
+    let (states, next) = node.registers().refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
+    Ok(Json(json!({ "refused": states, "next": next })))
+}
+
+async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+    let (name, id) = subject(&uri)?;
+    let (view, state) = node.registers().refused_state(&name, &id, &path::segment(uri.path(), 5)?).await?;
+    Ok(served(Some(&state), view.fence, None))
+}
+
+async fn discard(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
+    let (name, id) = subject(&uri)?;
+    node.registers().discard(&caller, &name, &id, &path::segment(uri.path(), 5)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn restore(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, Problem> {
+    let ((name, id), query) = (path::register_and_id(uri.path())?, Query::parse(&uri, &["kept"])?);
+    let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
+    let if_match = kv::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
+    node.registers().restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn free(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
+    let (name, id) = subject(&uri)?;
+    node.registers().free(&caller, &name, &id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

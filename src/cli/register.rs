@@ -1,0 +1,187 @@
+//! `ringfort register`.
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape, full};
+use crate::output;
+use crate::output::{Done, Failure};
+use crate::tasks::{print_table, read, text};
+use crate::transfer::with_query;
+use ringfort_base::exit::Exit;
+use ringfort_node::register::{IdView, RefusedView};
+
+#[derive(Subcommand, Debug)]
+pub enum RegisterCommand {
+    /// List the ids, with their holders
+    #[command(visible_alias = "list")]
+    Ls {
+        /// The register
+        name: String,
+        /// Only ids that begin so
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Only ids that this program holds
+        #[arg(long, value_name = "PROGRAM")]
+        by: Option<String>,
+    },
+    /// Show who holds an id, and who is next
+    Show {
+        #[command(flatten)]
+        id: Id,
+        /// Print its state instead
+        #[arg(long)]
+        state: bool,
+    },
+    /// Take an id away from its holder
+    Free(Id),
+    /// List refused states, or print one
+    Refused {
+        /// The register
+        name: String,
+        /// Only those of this id
+        id: Option<String>,
+        /// Print the state of this name
+        kept: Option<String>,
+    },
+    /// Make a refused state the present one, and free the id
+    Restore(Kept),
+    /// Remove a refused state
+    Discard(Kept),
+}
+
+#[derive(Args, Debug)]
+pub struct Id {
+    /// The register
+    name: String,
+    /// The id
+    id: String,
+}
+
+#[derive(Args, Debug)]
+pub struct Kept {
+    #[command(flatten)]
+    id: Id,
+    /// The name of the refused state [default: the only one of this id]
+    kept: Option<String>,
+}
+
+fn path_of(parts: &[&str]) -> String {
+    parts.iter().fold("/v1/register".to_owned(), |path, part| format!("{path}/{}", escape(part.as_bytes())))
+}
+
+impl Id {
+    fn path(&self, rest: &str) -> String {
+        path_of(&[&self.name, &self.id]) + rest
+    }
+}
+
+impl Kept {
+    /// The name of the state, escaped for a URL.
+    async fn name(&self, client: &Client) -> Result<String, Failure> {
+        if let Some(kept) = &self.kept {
+            return Ok(escape(kept.as_bytes()));
+        }
+        let states = all_pages(client, &self.id.path("/refused"), &[], "refused").await?;
+        match read::<Vec<RefusedView>>(Some(&states))?.as_slice() {
+            [only] => Ok(only.name.clone()),
+            [] => Err(Failure::new(Exit::NoInput, "this id has no refused state; nothing was changed")),
+            all => Err(Failure::new(
+                Exit::Usage,
+                format!("this id has {} refused states; name one of `ringfort register refused`; nothing was changed", all.len()),
+            )),
+        }
+    }
+}
+
+/// Runs `ringfort register`.
+///
+/// # Errors
+/// Of the node or the way to it.
+pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool) -> Done {
+    match command {
+        RegisterCommand::Ls { name, prefix, by } => {
+            let filter = [("prefix", prefix.as_deref()), ("by", by.as_deref())];
+            print(&all_pages(client, &path_of(&[name]), &filter, "ids").await?, "ids", as_json, print_ids)
+        }
+        RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
+        RegisterCommand::Show { id, state: false } => {
+            let view = client.ask(Method::GET, &id.path("")).await?;
+            if as_json {
+                output::json(&view);
+                return Ok(());
+            }
+            print_ids(&json!([view]))
+        }
+        RegisterCommand::Refused { name, id: Some(id), kept: Some(kept) } => {
+            print_state(client, &path_of(&[name, id, "refused", kept])).await
+        }
+        RegisterCommand::Refused { name, id, .. } => {
+            let of_all = || format!("/v1/buckets/{}/refused", escape(name.as_bytes()));
+            let path = id.as_ref().map_or_else(of_all, |id| path_of(&[name, id, "refused"]));
+            print(&all_pages(client, &path, &[], "refused").await?, "refused", as_json, print_refused)
+        }
+        RegisterCommand::Free(id) => change(client, Method::POST, id.path("/free"), "the id is free").await,
+        RegisterCommand::Restore(kept) => {
+            let path = kept.id.path("/restore?kept=") + &kept.name(client).await?;
+            change(client, Method::POST, path, "the state is restored, and the id is free").await
+        }
+        RegisterCommand::Discard(kept) => {
+            let path = kept.id.path("/refused/") + &kept.name(client).await?;
+            change(client, Method::DELETE, path, "the refused state is discarded").await
+        }
+    }
+}
+
+/// The rows of a whole list. Single pages would mislead, because a filter can leave one empty.
+async fn all_pages(client: &Client, path: &str, filter: &[(&str, Option<&str>)], list: &str) -> Result<Value, Failure> {
+    let (mut rows, mut page) = (Vec::new(), Value::Null);
+    loop {
+        let field = |name| page.get(name).and_then(Value::as_str);
+        let path = with_query(path, &[filter, &[("after", field("next")), ("after_b64", field("next_b64"))]].concat());
+        page = client.ask(Method::GET, &path).await?;
+        if let Some(Value::Array(more)) = page.get_mut(list) {
+            rows.append(more);
+        }
+        if !["next", "next_b64"].iter().any(|name| page.get(name).is_some_and(Value::is_string)) {
+            return Ok(Value::Array(rows));
+        }
+    }
+}
+
+async fn change(client: &Client, method: Method, path: String, done: &str) -> Done {
+    client.ask(method, &path).await?;
+    output::note(done);
+    Ok(())
+}
+
+async fn print_state(client: &Client, path: &str) -> Done {
+    let state = client.send(Method::GET, path, &[], full("")).await?.bytes().await?;
+    output::raw(&state).map_err(|error| Failure::io("standard output", &error))
+}
+
+fn print(rows: &Value, list: &str, as_json: bool, as_table: fn(&Value) -> Done) -> Done {
+    if as_json {
+        output::json(&json!({ list: rows }));
+        return Ok(());
+    }
+    as_table(rows)
+}
+
+fn shown(id: Option<String>, base64: Option<String>) -> String {
+    id.unwrap_or_else(|| format!("base64:{}", text(base64)))
+}
+
+fn print_ids(ids: &Value) -> Done {
+    let row = |it: IdView| {
+        let [holder, next] = [it.holder, it.next].map(|program| text(program.map(|it| it.name)));
+        [shown(it.id, it.id_b64), holder, text(it.since), it.fence.to_string(), next, text(it.size.map(output::size))]
+    };
+    print_table(Some(ids), ["ID", "HOLDER", "SINCE", "FENCE", "NEXT", "STATE"], row, "there are no such ids")
+}
+
+fn print_refused(states: &Value) -> Done {
+    let row = |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, output::size(it.size)];
+    print_table(Some(states), ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
+}

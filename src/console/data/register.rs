@@ -1,0 +1,198 @@
+//! The pages of a register, in place of those of keys: its ids with their holders, and one id with its present and
+//! refused states side by side.
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::Uri;
+
+use crate::data::preview;
+use crate::data::preview::{Preview, View};
+use crate::form::{Form, SMALL_BYTES_MAX};
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_base::codec;
+use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::register::{Filter, IdView, RefusedView, Stored};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::coding;
+
+pub const RESTORE: &str = "/data/{bucket}/restore";
+pub const FREE: &str = "/data/{bucket}/free";
+pub const DISCARD: &str = "/data/{bucket}/discard";
+
+/// These four keep a page within 150 KiB, also with ids of 1 KiB.
+const LINKS_BYTES_MAX: usize = 16 * 1024;
+const REFUSED_LISTED: usize = 8;
+const REFUSED_COMPARED: usize = 5;
+const PREVIEWS_BYTES_MAX: usize = 24 * 1024;
+
+const DONE: &[(&str, &str)] = &[
+    ("made", "The register is made."),
+    ("restore", "The state is restored, and the id is free."),
+    ("free", "The id is free."),
+    ("discard", "The refused state is discarded."),
+];
+
+#[derive(Template)]
+#[template(path = "data/register.html")]
+struct Ids {
+    page: Page,
+    bucket: String,
+    url: String,
+    prefix: String,
+    by: String,
+    done: &'static str,
+    ids: Vec<(Link, IdView)>,
+    first: Option<String>,
+    next: Option<String>,
+    refused: Vec<(Link, RefusedView)>,
+    more_refused: Option<String>,
+}
+
+struct Link {
+    url: String,
+    text: String,
+}
+
+#[derive(Template)]
+#[template(path = "data/register_id.html")]
+struct OneId {
+    page: Page,
+    bucket: String,
+    bucket_url: String,
+    id: String,
+    /// The id, escaped for a URL.
+    escaped: String,
+    done: &'static str,
+    view: IdView,
+    present: Option<Preview>,
+    refused: Vec<(RefusedView, Preview)>,
+    is_later: bool,
+    next: Option<String>,
+    may_operate: bool,
+}
+
+/// # Errors
+/// There is no such bucket.
+pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    Ok(node.control().bucket_view(bucket).await?.definition.kind == Kind::Register)
+}
+
+fn bytes_of(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
+    id.map(Vec::from).or_else(|| codec::from_base64(base64?)).unwrap_or_default()
+}
+
+fn link(bucket: &str, id: &[u8]) -> Link {
+    Link { url: data::key_url(bucket, "key", id), text: data::shown_short(id) }
+}
+
+/// `GET /data/{bucket}` of a register.
+///
+/// # Errors
+/// A bad parameter, or no quorum.
+pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+    let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
+    let [prefix, after] = ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
+    let (by, url) = (query.text("by")?.unwrap_or_default().trim().to_owned(), data::bucket_url(&bucket));
+    let here = format!("{url}?prefix={}&by={}", data::escape(&prefix), show::escaped(&by));
+    let (typed, first) = (String::from_utf8(prefix.clone()).unwrap_or_default(), (!after.is_empty()).then(|| here.clone()));
+    let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
+    let (views, mut next) = node.registers().list(&bucket, filter).await?;
+    let (mut ids, mut bytes) = (Vec::new(), 0);
+    for view in views {
+        let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
+        let link = link(&bucket, &id);
+        bytes += link.url.len() + link.text.len();
+        ids.push((link, view));
+        if bytes > LINKS_BYTES_MAX {
+            next = Some(id);
+            break;
+        }
+    }
+    let refused_after = query.text("refused")?.unwrap_or_default();
+    let (refused, more) = node.registers().refused(&bucket, None, refused_after, REFUSED_LISTED).await?;
+    let linked = |it: RefusedView| (link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())), it);
+    page::render(&Ids {
+        page: Page::new(node, visit, Section::Data, bucket.clone()),
+        done: page::done_of(&query, DONE)?,
+        next: next.map(|next| format!("{here}&after={}", data::escape(&next))),
+        refused: refused.into_iter().map(linked).collect(),
+        more_refused: more.map(|more| format!("{here}&refused={}", show::escaped(&more))),
+        prefix: typed,
+        bucket,
+        url,
+        by,
+        ids,
+        first,
+    })
+}
+
+/// `GET /data/{bucket}/key` of a register.
+///
+/// # Errors
+/// A bad parameter, or no quorum.
+pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
+    let query = Query::parse(uri, &["k", "after", "done"])?;
+    let (id, after, registers) = (data::key_of(&query)?, query.text("after")?.unwrap_or_default(), node.registers());
+    let (view, present) = registers.look_up(&bucket, &id).await?;
+    let (listed, next) = registers.refused(&bucket, Some(&id), after, REFUSED_COMPARED).await?;
+    let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
+    let preview = |state: Stored| {
+        let content_type = coding::split(&state.content_type).0;
+        let is_picture = preview::picture_type(content_type, &state.body.0).is_some();
+        preview::of(content_type, &state.body.0, if is_picture { View::Hex } else { View::Fitting }, bytes_max)
+    };
+    let mut refused = Vec::new();
+    for one in listed {
+        match registers.refused_state(&bucket, &id, &one.name).await {
+            Ok((view, state)) => refused.push((view, preview(state))),
+            // Somebody has just discarded it.
+            Err(NodeError::NotFound { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    page::render(&OneId {
+        page: Page::new(node, visit, Section::Data, data::shown_short(id.as_bytes())),
+        bucket_url: data::bucket_url(&bucket),
+        id: data::shown(id.as_bytes()),
+        escaped: data::escape(id.as_bytes()),
+        done: page::done_of(&query, DONE)?,
+        present: present.map(preview),
+        is_later: !after.is_empty(),
+        next: next.map(|next| show::escaped(&next)),
+        may_operate: visit.caller.may(Need::Operate),
+        bucket,
+        view,
+        refused,
+    })
+}
+
+/// `POST` of [`RESTORE`], [`FREE`] and [`DISCARD`].
+pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let (bucket, action) = (data::bucket_of(&parts.uri)?, path::segment(parts.uri.path(), 2)?);
+    let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
+    let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+    let (registers, caller, kept) = (node.registers(), &visit.caller, form.text("kept"));
+    let seen = Some(form.text("etag")).filter(|etag| !etag.is_empty());
+    let done = match action.as_str() {
+        "restore" => registers.restore(caller, &bucket, &id, kept, seen).await,
+        "free" => registers.free(caller, &bucket, &id).await,
+        _ => registers.discard(caller, &bucket, &id, kept).await,
+    };
+    match done {
+        Ok(()) => Ok(page::see_other(&format!("{}&done={action}", data::key_url(&bucket, "key", id.as_bytes())))),
+        Err(error @ NodeError::Refused(Refusal::ConditionFailed)) => {
+            let detail = "the id has changed since you opened its page, so nothing was restored; free the id to stop its holder, and compare again";
+            Err(Problem { detail: detail.to_owned(), ..error.into() }.into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
