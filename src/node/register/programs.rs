@@ -52,7 +52,7 @@ impl Heard {
         let (enrolment, heard) = (lives.get(life)?, self.find(life));
         let url = heard.and_then(|(program, _)| program.url.clone()).or_else(|| enrolment.url.clone());
         let silent_ms = heard.map(|(_, silent_ms)| silent_ms);
-        Some(ProgramRef { name: enrolment.life.name.clone(), life: life.to_owned(), url, silent_ms })
+        Some(ProgramRef { name: enrolment.life.name.clone(), life: Some(life.to_owned()), url, silent_ms })
     }
 
     /// The first program in the id's rendezvous order, beside its holder. The order goes by names, so a restart keeps it.
@@ -61,7 +61,7 @@ impl Heard {
         let up = self.all.iter().filter(|(life, program, silent_ms)| {
             Some(life.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
         });
-        let (life, program, silent_ms) = up.max_by_key(|(life, program, _)| {
+        let (_, program, silent_ms) = up.max_by_key(|(life, program, _)| {
             (
                 lives.is_enrolled(life, place.bucket()),
                 program.url.is_some(),
@@ -69,7 +69,7 @@ impl Heard {
             )
         })?;
         let (name, url) = (program.life.name.clone(), program.url.clone());
-        Some(ProgramRef { name, life: life.clone(), url, silent_ms: Some(silent_ms + age_ms) })
+        Some(ProgramRef { name, life: None, url, silent_ms: Some(silent_ms + age_ms) })
     }
 }
 
