@@ -45,9 +45,11 @@ pub(crate) static ROUTES: Routes = Routes {
             described::look_up,
         ),
         Endpoint::new(
-            Route::new("POST", ONE, Need::WriteValues, "Take an id, and get its state and a fence", || routing::post(take))
-                .counted_as(Operation::Put)
-                .touching(Touches::Id),
+            Route::new("POST", ONE, Need::WriteValues, "Take an id, and get its state and a fence", || {
+                routing::post(take)
+            })
+            .counted_as(Operation::Put)
+            .touching(Touches::Id),
             described::take,
         )
         .without_body(),
@@ -64,42 +66,72 @@ pub(crate) static ROUTES: Routes = Routes {
             described::let_go,
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", || routing::get(state))
-                .counted_as(Operation::Get)
-                .touching(Touches::Id),
+            Route::new("GET", "/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", || {
+                routing::get(state)
+            })
+            .counted_as(Operation::Get)
+            .touching(Touches::Id),
             described::state,
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", || routing::get(list))
-                .counted_as(Operation::List)
-                .touching(Touches::Keys),
+            Route::new("GET", "/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", || {
+                routing::get(list)
+            })
+            .counted_as(Operation::List)
+            .touching(Touches::Keys),
             described::list,
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/register/{bucket}/{id}/refused", Need::ReadValues, "The refused states of an id", || routing::get(refused))
+            Route::new(
+                "GET",
+                "/v1/register/{bucket}/{id}/refused",
+                Need::ReadValues,
+                "The refused states of an id",
+                || routing::get(refused),
+            )
+            .touching(Touches::Id),
+            described::refused,
+        ),
+        Endpoint::new(
+            Route::new(
+                "GET",
+                "/v1/buckets/{name}/refused",
+                Need::ReadValues,
+                "The refused states of a register",
+                || routing::get(refused),
+            )
+            .touching(Touches::Bucket),
+            described::refused,
+        ),
+        Endpoint::new(
+            Route::new("GET", KEPT, Need::ReadValues, "Read a refused state", || routing::get(refused_state))
                 .touching(Touches::Id),
-            described::refused,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/buckets/{name}/refused", Need::ReadValues, "The refused states of a register", || routing::get(refused))
-                .touching(Touches::Bucket),
-            described::refused,
-        ),
-        Endpoint::new(
-            Route::new("GET", KEPT, Need::ReadValues, "Read a refused state", || routing::get(refused_state)).touching(Touches::Id),
             described::refused_state,
         ),
         Endpoint::new(
-            Route::new("DELETE", KEPT, Need::Data, "Discard a refused state", || routing::delete(discard)).touching(Touches::Id),
+            Route::new("DELETE", KEPT, Need::Data, "Discard a refused state", || routing::delete(discard))
+                .touching(Touches::Id),
             described::change,
         ),
         Endpoint::new(
-            Route::new("POST", "/v1/register/{bucket}/{id}/restore", Need::Operate, "Make a refused state the present one, and free the id", || routing::post(restore)),
+            Route::new(
+                "POST",
+                "/v1/register/{bucket}/{id}/restore",
+                Need::Operate,
+                "Make a refused state the present one, and free the id",
+                || routing::post(restore),
+            ),
             described::restore,
         )
         .without_body(),
         Endpoint::new(
-            Route::new("POST", "/v1/register/{bucket}/{id}/free", Need::Operate, "Take an id away from its holder", || routing::post(free)),
+            Route::new(
+                "POST",
+                "/v1/register/{bucket}/{id}/free",
+                Need::Operate,
+                "Take an id away from its holder",
+                || routing::post(free),
+            ),
             described::change,
         )
         .without_body(),
@@ -139,7 +171,8 @@ fn served(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
 }
 
 fn held(view: IdView) -> Response {
-    let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
+    let detail =
+        "another program holds this id; send the device there, or ask again when that program has fallen silent";
     let place = view.holder.as_ref().map(|it| kv::header_value(it.url.as_ref().unwrap_or(&it.name)));
     let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
@@ -177,15 +210,21 @@ async fn save(
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
     let (etag, mut response) = match node.registers().save(&caller, &name, &id, fence, &etags, state).await? {
-        Save::Saved { etag } => (kv::header_value(&etag), Json(json!({ "outcome": "ok", "fence": fence, "etag": etag })).into_response()),
+        Save::Saved { etag } => {
+            (kv::header_value(&etag), Json(json!({ "outcome": "ok", "fence": fence, "etag": etag })).into_response())
+        }
         Save::Changed { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
             (kv::header_value(&etag), with_members(problem, json!({ "etag": etag })).into_response())
         }
         Save::Fenced { fence, kept } => {
-            let detail = "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
-            return Err(with_members(Problem::new(StatusCode::CONFLICT, "fenced", detail), json!({ "fence": fence, "kept": kept })));
+            let detail =
+                "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
+            return Err(with_members(
+                Problem::new(StatusCode::CONFLICT, "fenced", detail),
+                json!({ "fence": fence, "kept": kept }),
+            ));
         }
     };
     response.headers_mut().insert(header::ETAG, etag);
@@ -243,7 +282,11 @@ async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, P
     Ok(served(Some(&state), view.fence, None))
 }
 
-async fn discard(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
+async fn discard(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
     let (name, id) = subject(&uri)?;
     node.registers().discard(&caller, &name, &id, &path::segment(uri.path(), 5)?).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -11,7 +11,6 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use ringfort_http::reach::Touches;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
@@ -20,6 +19,7 @@ use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
 use ringfort_base::rng;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
@@ -144,12 +144,17 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
         Endpoint::new(
             Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || {
-                routing::put(beat_program) })
-// A gateway needs a life also if its token is limited to one register.
-.touching(Touches::Nothing),
+                routing::put(beat_program)
+            })
+            // A gateway needs a life also if its token is limited to one register.
+            .touching(Touches::Nothing),
             || {
                 let renewed = (200, "Its life, and the fences of its tries by task", Content::Json("ProgramLease"));
-                let taken = (409, "`name_taken`: another process has this name; `life_over`: its ids in registers went to others, so forget them and begin a new life", Content::Problem);
+                let taken = (
+                    409,
+                    "`name_taken`: another process has this name; `life_over`: its ids in registers went to others, so forget them and begin a new life",
+                    Content::Problem,
+                );
                 with_body("ProgramBeat", json!({ "patience": "10s" }), &[renewed, taken])
             },
         ),

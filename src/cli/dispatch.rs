@@ -31,10 +31,7 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
 
 async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     let as_json = arguments.global.json;
-    let client = || {
-        let config = RunArguments::default().load()?;
-        connect::connect(&arguments.global, &config)
-    };
+    let client = || connect::connect(&arguments.global, &RunArguments::default().load()?);
     match command {
         Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,

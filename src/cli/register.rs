@@ -89,7 +89,10 @@ impl Kept {
             [] => Err(Failure::new(Exit::NoInput, "this id has no refused state; nothing was changed")),
             all => Err(Failure::new(
                 Exit::Usage,
-                format!("this id has {} refused states; name one of `ringfort register refused`; nothing was changed", all.len()),
+                format!(
+                    "this id has {} refused states; name one of `ringfort register refused`; nothing was changed",
+                    all.len()
+                ),
             )),
         }
     }
@@ -182,6 +185,7 @@ fn print_ids(ids: &Value) -> Done {
 }
 
 fn print_refused(states: &Value) -> Done {
-    let row = |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, output::size(it.size)];
+    let row =
+        |it: RefusedView| [shown(it.id, it.id_b64), it.name, it.fence.to_string(), it.by, it.at, output::size(it.size)];
     print_table(Some(states), ["ID", "KEPT", "FENCE", "BY", "AT", "SIZE"], row, "no refused state is kept")
 }

@@ -14,9 +14,18 @@ const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
     let path = request.uri().path();
-    let is_data = ["/v1/kv/", "/v1/changes/", "/v1/cache/", "/v1/presence/", "/v1/register/", "/v1/programs/", "/v1/documents/", "/d/"]
-        .iter()
-        .any(|start| path.starts_with(start))
+    let is_data = [
+        "/v1/kv/",
+        "/v1/changes/",
+        "/v1/cache/",
+        "/v1/presence/",
+        "/v1/register/",
+        "/v1/programs/",
+        "/v1/documents/",
+        "/d/",
+    ]
+    .iter()
+    .any(|start| path.starts_with(start))
         || matches!(path, "/v1/batch" | "/v1/nodes");
     let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
     (is_data && node.settings().cors_origins.iter().any(is_it)).then(|| origin.clone())

@@ -198,7 +198,11 @@ fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => None,
         StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED => None,
         // Whether there is a value is a question like another.
-        StatusCode::NOT_FOUND if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state") => None,
+        StatusCode::NOT_FOUND
+            if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state") =>
+        {
+            None
+        }
         // Ordinary steps of a computation for the cache.
         _ if matches!(code, "still_computing" | "sources_changed") => None,
         // A take is also how a gateway learns where a device belongs.

@@ -12,9 +12,9 @@ use axum::{Router, middleware};
 use futures_util::future::BoxFuture;
 use tower_service::Service;
 
-use crate::path;
 use crate::gate;
 use crate::gate::Gate;
+use crate::path;
 use crate::problem::Problem;
 use crate::reach::Touches;
 use ringfort_node::Node;

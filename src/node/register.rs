@@ -1,5 +1,6 @@
 //! The register service: programs take, save and let go of ids. [`ringfort_proto::register`] explains why only one can save.
 
+mod health;
 mod programs;
 mod refused;
 mod view;

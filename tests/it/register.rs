@@ -97,7 +97,8 @@ impl Held {
 
     pub async fn send(&self, client: &Client, state: &str) -> Reply {
         let fence = self.fence.to_string();
-        let headers = [("ringfort-fence", fence.as_str()), ("if-match", &self.etag), ("content-type", "application/json")];
+        let headers =
+            [("ringfort-fence", fence.as_str()), ("if-match", &self.etag), ("content-type", "application/json")];
         call(client, "PUT", &format!("{DEVICES}/{}", self.id), &headers, state.to_owned()).await
     }
 
@@ -140,7 +141,10 @@ pub async fn furnish(admin: &Client, id: &str) -> (Held, String) {
 /// After a restore or a loss: the id is free, its earlier fence is refused, and the next one is higher.
 pub async fn is_outdated(client: &Client, earlier: &Held) -> Held {
     let gate = Gate::begin(client, &format!("after-{}", earlier.fence), 3600).await;
-    let view = eventually("a look-up", async || Some(ask(client, "GET", &format!("/{}", earlier.id)).await).filter(|it| it.status != 503)).await;
+    let view = eventually("a look-up", async || {
+        Some(ask(client, "GET", &format!("/{}", earlier.id)).await).filter(|it| it.status != 503)
+    })
+    .await;
     assert_eq!((view.status, &view.json()["holder"]), (200, &Value::Null), "{view:?}");
     earlier.is_fenced(client, "\"before the take\"").await;
     let new = gate.hold(&earlier.id).await;
@@ -166,7 +170,8 @@ async fn one_program_holds_an_id_and_its_saves_stay_in_order() {
     let told = is_refused(&rival, 409, "held");
     assert_eq!((rival.header("ringfort-holder"), &told["holder"]["name"]), (Some("http://one.example"), &json!("one")));
     assert!(told["since"].is_string() && told["silent_ms"].is_u64(), "{told}");
-    let next = eventually("a next", async || Some(get(&admin, "/a").await["next"].clone()).filter(Value::is_object)).await;
+    let next =
+        eventually("a next", async || Some(get(&admin, "/a").await["next"].clone()).filter(Value::is_object)).await;
     assert_eq!((&next["name"], &next["life"]), (&json!("two"), &Value::Null));
 
     let first = held.clone();
@@ -226,8 +231,10 @@ async fn bad_requests_change_nothing_and_any_state_comes_back_harmless() {
     assert_eq!(call(&admin, "PUT", &format!("{DEVICES}/a"), &html, large.clone()).await.status, 200);
     let late = call(&admin, "PUT", &format!("{DEVICES}/b"), &html, large.clone()).await;
     let kept = format!("/b/refused/{}", is_refused(&late, 409, "fenced")["kept"].as_str().unwrap());
+    assert_eq!(get(&admin, "/a").await["content_type"], "text/html");
     for served in [gate.take("a").await, ask(&admin, "GET", "/a/state").await, ask(&admin, "GET", &kept).await] {
-        let headers = ["content-type", "ringfort-content-type", "content-encoding"].map(|name| served.header(name).unwrap());
+        let headers =
+            ["content-type", "ringfort-content-type", "content-encoding"].map(|name| served.header(name).unwrap());
         assert_eq!((headers, served.text() == large), (["application/octet-stream", "text/html", "br"], true));
     }
 }
@@ -243,7 +250,9 @@ async fn refused_states_are_restored_and_discarded_and_operators_hear_of_them() 
     for (name, count) in [("takes", 2), ("saves", 1), ("refused", 1)] {
         assert_eq!(metric(&admin, &format!("ringfort_register_{name}_total")).await, count, "{name}");
     }
-    let restore = async |etag| call(&admin, "POST", &format!("{DEVICES}/secret-id/restore?kept={kept}"), &[("if-match", etag)], "").await;
+    let restore = async |etag| {
+        call(&admin, "POST", &format!("{DEVICES}/secret-id/restore?kept={kept}"), &[("if-match", etag)], "").await
+    };
     is_refused(&restore("\"0\"").await, 412, "condition_failed");
     assert_eq!(restore(&holder.etag).await.status, 204);
     assert_eq!(get(&admin, "/secret-id/state").await["count"], 1);
@@ -356,7 +365,9 @@ async fn the_manual_and_its_gateway_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
     let out = run_manual(include_str!("../../docs/register.md"), &node).await;
-    for expected in ["ringfort-holder: http://10.0.0.2:8000", "ringfort-fence: 2", "\"fenced\"", "KEPT", "{\"messages\":7}"] {
+    for expected in
+        ["ringfort-holder: http://10.0.0.2:8000", "ringfort-fence: 2", "\"fenced\"", "KEPT", "{\"messages\":7}"]
+    {
         assert!(out.contains(expected), "{expected} in {out}");
     }
     assert_eq!(command(&node, "refused devices --json").json(), json!({ "refused": [] }));
@@ -369,7 +380,10 @@ async fn the_manual_and_its_gateway_run() {
     assert_eq!(command(&node, "show devices b --json").json()["holder"]["name"], "other");
 
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let python = Command::new(root.join("tests/python-tools")).arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")).output().unwrap();
+    let python = Command::new(root.join("tests/python-tools"))
+        .arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python"))
+        .output()
+        .unwrap();
     let mut gateway = Command::new(String::from_utf8(python.stdout).unwrap().trim());
     gateway.arg(root.join("docs/examples/gateway.py")).args(["gate-3", "http://10.0.0.4:8000"]);
     gateway.env("RINGFORT_URL", node.url().await).env("RINGFORT_TOKEN", node.token("gate", &["data"]).await);

@@ -11,7 +11,7 @@ pub(super) const SCHEMAS: &str = r#"
 RegisterId = { id: text | null, id_b64: base64 | null, fence: count, etag: text | null, holder: RegisterProgram | null,
     since: time | null, next: RegisterProgram | null, size: count | null, content_type: text | null }
 RegisterIds = { ids: [RegisterId; ..1000], next: text | null, next_b64?: base64 }
-RegisterProgram = { name: text, life?: text, url: text | null, silent_ms: count | null }
+RegisterProgram = { name: text, life: text | null, url: text | null, silent_ms: count | null }
 RegisterReceipt = { outcome: "ok", fence: positive, etag: text }
 RefusedStates = { refused: [{ name: text, id: text | null, id_b64: base64 | null, fence: count, by: text, at: time,
     size: count, content_type: text }; ..100], next: text | null }
@@ -59,7 +59,11 @@ pub(super) fn look_up() -> Described {
 pub(super) fn take() -> Described {
     let life = describe::query("as", "The `life` of the program", schema::of("text"), "3f9c0a1b2c3d4e5f.10000.gate-1");
     let responses = [
-        (200, "The state, empty if there is none, with the headers `Ringfort-Fence` and `ETag`. Needs a read scope too", Content::Stored),
+        (
+            200,
+            "The state, empty if there is none, with the headers `Ringfort-Fence` and `ETag`. Needs a read scope too",
+            Content::Stored,
+        ),
         (
             409,
             "`held`, with `holder`, `since`, `silent_ms` and the header `Ringfort-Holder`; or `life_over`: forget all ids and begin a new life",
@@ -74,7 +78,11 @@ pub(super) fn save() -> Described {
         (200, "On disk; the header `ETag` is for the next save", Content::Json("RegisterReceipt")),
         (408, "The body came too slowly", Content::Problem),
         (409, "`fenced`: `fence` is the present one, and `kept` names the refused state", Content::Problem),
-        (412, "Another save under this fence came first; `etag` and the header `ETag` are the present ones", Content::Problem),
+        (
+            412,
+            "Another save under this fence came first; `etag` and the header `ETag` are the present ones",
+            Content::Problem,
+        ),
         (413, "The state is larger than 1 MiB", Content::Problem),
         (428, "`Ringfort-Fence` or `If-Match` is missing", Content::Problem),
     ];
@@ -100,8 +108,20 @@ pub(super) fn state() -> Described {
 
 pub(super) fn list() -> Described {
     let mut parameters = kv::describe_list().parameters;
-    parameters.push(describe::query("by", "Only ids that the program of this name holds", describe::text(80), "gate-1"));
-    reading(parameters, &[(200, "A page in byte order; it may be short or empty and still have a `next`", Content::Json("RegisterIds"))])
+    parameters.push(describe::query(
+        "by",
+        "Only ids that the program of this name holds",
+        describe::text(80),
+        "gate-1",
+    ));
+    reading(
+        parameters,
+        &[(
+            200,
+            "A page in byte order; it may be short or empty and still have a `next`",
+            Content::Json("RegisterIds"),
+        )],
+    )
 }
 
 pub(super) fn refused() -> Described {
@@ -122,7 +142,12 @@ pub(super) fn change() -> Described {
 }
 
 pub(super) fn restore() -> Described {
-    let kept = describe::query("kept", "The `name` of the refused state", schema::of("text"), "0000000000000001-5d41402abc4b2a76");
+    let kept = describe::query(
+        "kept",
+        "The `name` of the refused state",
+        schema::of("text"),
+        "0000000000000001-5d41402abc4b2a76",
+    );
     let parameters = vec![required(kept), if_match("Only if the id still has this ETag")];
     writing(parameters, &[DONE, (412, "The id has changed", Content::Problem)])
 }

@@ -8,9 +8,9 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use serde::de::IgnoredAny;
 
-use crate::data::register;
 use crate::data::fields::Field;
 use crate::data::preview::{Verbatim, View};
+use crate::data::register;
 use crate::data::value::{Base, KeyQuery, Notice};
 use crate::data::{fields, preview, value};
 use crate::form::Form;
@@ -201,9 +201,9 @@ struct NewKey {
 pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
-if register::is_one(&node, &bucket).await? {
- return Ok(page::see_other(&url));
-}
+    if register::is_one(&node, &bucket).await? {
+        return Ok(page::see_other(&url));
+    }
     let form = Form::default();
     let editor = Editor { key: Some(String::new()), infers: true, ..Editor::typed(&form, format!("{url}/new"), url) };
     std::future::ready(ask_again(&node, &visit, StatusCode::OK, &bucket, editor)).await

@@ -82,9 +82,9 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     if register::is_one(&node, &bucket).await? {
- return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
-}
-let query = Query::parse(&uri, &PARAMETERS)?;
+        return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
+    }
+    let query = Query::parse(&uri, &PARAMETERS)?;
     let Bucket { id, mut columns, .. } = node.control().bucket_view(&bucket).await?;
     columns.truncate(COLUMNS_MAX);
     let prefix = query.bytes("prefix").unwrap_or_default();

@@ -102,7 +102,8 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let [prefix, after] = ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
     let (by, url) = (query.text("by")?.unwrap_or_default().trim().to_owned(), data::bucket_url(&bucket));
     let here = format!("{url}?prefix={}&by={}", data::escape(&prefix), show::escaped(&by));
-    let (typed, first) = (String::from_utf8(prefix.clone()).unwrap_or_default(), (!after.is_empty()).then(|| here.clone()));
+    let (typed, first) =
+        (String::from_utf8(prefix.clone()).unwrap_or_default(), (!after.is_empty()).then(|| here.clone()));
     let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
     let (views, mut next) = node.registers().list(&bucket, filter).await?;
     let (mut ids, mut bytes) = (Vec::new(), 0);

@@ -7,9 +7,9 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::data::register;
 use crate::data::edit::Editor;
 use crate::data::preview::{Preview, View};
+use crate::data::register;
 use crate::data::snippets::Snippets;
 use crate::data::{preview, snippets};
 use crate::page::{Answer, Page, Section, Visit};
@@ -144,9 +144,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     if register::is_one(&node, &bucket).await? {
- return Box::pin(register::one(&node, &visit, &parts.uri, bucket)).await;
-}
-let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
+        return Box::pin(register::one(&node, &visit, &parts.uri, bucket)).await;
+    }
+    let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
     let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
     let editor = match (query.number::<usize>("edit")?, &value) {

@@ -219,7 +219,7 @@ impl Node {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
-        let parts: [(&'static str, &'static str, Collector<'_>); 14] = [
+        let parts: [(&'static str, &'static str, Collector<'_>); 15] = [
             ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
             ("status", HERE, async { value(self.status()) }.boxed()),
             ("members", HERE, async { value(json!({ "members": self.members() })) }.boxed()),

@@ -32,7 +32,9 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     house.go(page).await;
     browser.click(restore).await;
     browser.shows("The state is restored").await;
-    assert!(call(&owner, "GET", "/v1/register/devices/site-7%2Fmeter-1/state", &[], "").await.text().contains("late-state"));
+    assert!(
+        call(&owner, "GET", "/v1/register/devices/site-7%2Fmeter-1/state", &[], "").await.text().contains("late-state")
+    );
     browser.click(".value summary").await;
     browser.click("button[form=discard]").await;
     browser.shows("The refused state is discarded.").await;

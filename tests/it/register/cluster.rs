@@ -9,9 +9,12 @@ use crate::support::eventually;
 
 async fn races_have_one_winner(cluster: &Cluster) {
     let clients = [0, 1, 2].map(|node| cluster.client(node));
-    let gates = join_all((0..6).map(async |at| Gate::begin(&clients[at % 3], &format!("racer-{at}"), 3600).await)).await;
+    let gates =
+        join_all((0..6).map(async |at| Gate::begin(&clients[at % 3], &format!("racer-{at}"), 3600).await)).await;
     for id in (0..20).map(|number| format!("race-{number}")) {
-        let take = async |gate: &Gate| eventually("a definite answer", async || Some(gate.take(&id).await).filter(|it| it.status < 500)).await;
+        let take = async |gate: &Gate| {
+            eventually("a definite answer", async || Some(gate.take(&id).await).filter(|it| it.status < 500)).await
+        };
         let answers = join_all(gates.iter().map(take)).await;
         let winners: Vec<usize> = (0..gates.len()).filter(|at| answers[*at].status == 200).collect();
         assert_eq!(winners.len(), 1, "{answers:?}");
@@ -47,7 +50,10 @@ async fn one_rival_wins_a_race_and_a_holder_that_is_cut_off_loses_its_ids() {
     cluster.cut("");
     let over = eventually("an answer", async || Some(holder.beat().await).filter(|it| it.status < 500)).await;
     is_refused(&over, 409, "life_over");
-    eventually("the healed node", async || (ask(&third, "GET", "/b").await.json().get("holder") == Some(&Value::Null)).then_some(())).await;
+    eventually("the healed node", async || {
+        (ask(&third, "GET", "/b").await.json().get("holder") == Some(&Value::Null)).then_some(())
+    })
+    .await;
     is_refused(&holder.take("d").await, 409, "life_over");
     held.is_fenced(&third, "\"late\"").await;
     assert_eq!(get(&third, "/a/state").await, 2);

@@ -16,7 +16,9 @@ async fn a_backup_brings_states_back_under_higher_fences_each_time() {
     saved.let_go(&old.owner(), "").await;
     let mut latest = Gate::begin(&old.owner(), "later", 3600).await.hold("a").await;
 
-    let (new, third) = tokio::join!(async { Node::start(&dir.path().join("new")).await }, async { Node::start(&dir.path().join("third")).await });
+    let (new, third) = tokio::join!(async { Node::start(&dir.path().join("new")).await }, async {
+        Node::start(&dir.path().join("third")).await
+    });
     for (node, query) in [(&new, ""), (&new, "?bucket=devices"), (&third, "")] {
         let owner = node.owner();
         call(&owner, "DELETE", "/v1/buckets/devices", &[], "").await;

@@ -93,7 +93,10 @@ async fn judge(cluster: &Cluster, lines: &[Value]) -> String {
     for (id, count) in latest {
         assert!(number(&get(&client, &format!("/{id}/state")).await, "count") >= count, "id {id} lost a save");
     }
-    let told = format!("{} takes, {accepted} saves accepted, {too_late} of them under an old fence, {refused} refused and kept", takes.len());
+    let told = format!(
+        "{} takes, {accepted} saves accepted, {too_late} of them under an old fence, {refused} refused and kept",
+        takes.len()
+    );
     assert_eq!(too_late, 0, "{told}");
     told
 }
@@ -117,7 +120,9 @@ async fn holder_is_away(what: &str, fault: fn(&Cluster, &Holder, bool)) {
     let all: Vec<Holder> = holder.into_iter().chain(rivals).collect();
     all.iter().for_each(|it| it.signal(Signal::KILL));
     let told = judge(&cluster, &all.iter().flat_map(Holder::lines).collect::<Vec<_>>()).await;
-    eprintln!("a holder of {ids} ids with a patience of 3 s, {what} for {away:?}: rivals saved all ids within {moved:.1?}; {told}");
+    eprintln!(
+        "a holder of {ids} ids with a patience of 3 s, {what} for {away:?}: rivals saved all ids within {moved:.1?}; {told}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,7 +132,10 @@ async fn a_frozen_holder_saves_nothing_under_an_old_fence() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_is_cut_off_saves_nothing_under_an_old_fence() {
-    holder_is_away("cut off", |cluster, _, begins| cluster.cut(if begins { "control@3 gossip@3 requests@3 bulk@3" } else { "" })).await;
+    holder_is_away("cut off", |cluster, _, begins| {
+        cluster.cut(if begins { "control@3 gossip@3 requests@3 bulk@3" } else { "" })
+    })
+    .await;
 }
 
 /// Reads one response of a keep-alive connection, and returns its status.
@@ -158,9 +166,11 @@ fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) 
     let (urls, token, began) = (cluster.urls(), cluster.token(), Instant::now());
     let connection = |first: usize| {
         let host = urls[first % 3].strip_prefix("http://").unwrap();
-        let (mut stream, mut line, mut times) = (BufReader::new(TcpStream::connect(host).unwrap()), String::new(), Vec::new());
+        let (mut stream, mut line, mut times) =
+            (BufReader::new(TcpStream::connect(host).unwrap()), String::new(), Vec::new());
         for start in (first..).step_by(CONNECTIONS).map_while(request) {
-            let (head, sent) = (format!("{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n"), Instant::now());
+            let (head, sent) =
+                (format!("{start} HTTP/1.1\r\nhost: {host}\r\nauthorization: Bearer {token}\r\n\r\n"), Instant::now());
             loop {
                 stream.get_mut().write_all(head.as_bytes()).unwrap();
                 match status_of(&mut stream, &mut line) {
@@ -188,7 +198,9 @@ async fn memory_mib(cluster: &Cluster) -> Vec<[u64; 2]> {
     for node in 0..3 {
         let pid = crate::tasks::get(&cluster.client(node), "status").await["worker_pid"].clone();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-        let kib = |name| status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+        let kib = |name| {
+            status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.parse::<u64>().ok())
+        };
         all.push(["VmRSS:", "VmHWM:"].map(|name| kib(name).unwrap() / 1024));
     }
     all
@@ -225,7 +237,9 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
     sleep(4 * round).await;
     read(DEVICES, 0);
     let memory = memory_mib(&cluster).await;
-    eprintln!("{ids} held ids, taken at {takes:.0} a second; resident and peak MiB of each node after look-ups: {memory:?}");
+    eprintln!(
+        "{ids} held ids, taken at {takes:.0} a second; resident and peak MiB of each node after look-ups: {memory:?}"
+    );
 
     fill_plain(&cluster, ids).await;
     sleep(4 * round).await;
@@ -233,7 +247,9 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
     let (mut by_rate, mut by_time) = (Vec::new(), Vec::new());
     for number in 1..=7 {
         let ((gets, get_time), (look_ups, look_up_time)) = (read("/v1/kv/plain", number), read(DEVICES, number));
-        eprintln!("{look_ups:.0} look-ups a second, median {look_up_time:.2?}; {gets:.0} GETs a second, median {get_time:.2?}");
+        eprintln!(
+            "{look_ups:.0} look-ups a second, median {look_up_time:.2?}; {gets:.0} GETs a second, median {get_time:.2?}"
+        );
         by_rate.push(gets / look_ups);
         by_time.push(look_up_time.div_duration_f64(get_time));
     }
@@ -241,7 +257,9 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
         ratios.sort_by(f64::total_cmp);
         ratios[ratios.len() / 2]
     });
-    let told = format!("a look-up costs {by_rate:.2} GETs by rate and {by_time:.2} by median time, at {CONNECTIONS} connections");
+    let told = format!(
+        "a look-up costs {by_rate:.2} GETs by rate and {by_time:.2} by median time, at {CONNECTIONS} connections"
+    );
     eprintln!("{told}");
     assert_speed(memory.iter().all(|[resident, _]| *resident <= 200), format!("{memory:?} MiB"));
     assert_speed(by_rate <= 1.5 && by_time <= 1.5, told);
