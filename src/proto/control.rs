@@ -297,7 +297,7 @@ pub enum Command {
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// Ends all fences of a register that is restored. The next ones are far above `floor`.
+    /// Ends all fences and lives of a register that is restored or has lost rows. The next ones are far above `floor`.
     RaiseFences {
         register: String,
         floor: u64,

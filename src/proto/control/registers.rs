@@ -68,6 +68,7 @@ impl State {
         let known = id.and_then(|id| self.sections.fences.floors.get_mut(&id));
         let known = known.ok_or(Refused::NotFound { what: "bucket", name })?;
         *known = floor.max(*known).saturating_add(FENCE_JUMP);
+        id.into_iter().for_each(|id| self.tasks.lives.retire_all_of(id));
         Ok(Applied::Changed)
     }
 

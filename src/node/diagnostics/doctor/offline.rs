@@ -17,6 +17,7 @@ use ringfort_control::lane::Nobody;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::control::{Command, State};
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_store::data_dir::{DataDir, DataDirError};
@@ -229,6 +230,10 @@ pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
         MarksFile::open(&marks).map_err(failed)?.change(forget).map_err(failed)?;
         lost.push(format!("the damaged control journal is kept as {}", aside.display()));
     }
+    // First, so that no interruption leaves lost rows under the old fences.
+    if let Err(reason) = end_fences(&dir, identity.node).await {
+        lost.push(format!("the fences of registers could not be ended: {reason}"));
+    }
     lost.extend(salvage::accept_loss(&dir.sub("index")).map_err(failed)?);
     if recovery::examine(&FsDisk::new(dir.sub("journal")), &mut |_, _| Ok(())).is_err() {
         lost.extend(rebuild_journal(&dir, &identity)?);
@@ -240,11 +245,29 @@ pub async fn accept_loss(data: &Path) -> Result<Vec<String>, OfflineError> {
     Ok(lost)
 }
 
-/// The control journal is whole again: the audit goes on, and says why some of it may be missing.
-async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), String> {
+async fn open_group(dir: &DataDir, me: NodeId) -> Result<Group, String> {
     let on_poison = Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
     let opened = Group::open(&dir.sub("control"), me, group::Birth::Known, Arc::new(Nobody), on_poison).await;
-    let (group, _) = opened.map_err(|error| error.to_string())?;
+    Ok(opened.map_err(|error| error.to_string())?.0)
+}
+
+/// A register's row may go back to an earlier fence, which would then be given again.
+async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
+    let group = open_group(dir, me).await?;
+    let (state, mut ended) = (group.state(), Ok(()));
+    for (name, _) in state.buckets.iter().filter(|(_, bucket)| bucket.definition.kind == Kind::Register) {
+        ended = group.propose(Command::RaiseFences { register: name.clone(), floor: 0 }).await.map(drop);
+        if ended.is_err() {
+            break;
+        }
+    }
+    group.close();
+    ended.map_err(|error| error.to_string())
+}
+
+/// The control journal is whole again: the audit goes on, and says why some of it may be missing.
+async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), String> {
+    let group = open_group(dir, me).await?;
     let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {given_up} findings");
     // What was lost may have been anything, also who gets in.
