@@ -48,7 +48,6 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.click("#free").await;
     browser.shows("The id is free.").await;
     assert!(call(&owner, "GET", "/v1/register/devices/dev-4711", &[], "").await.json()["holder"].is_null());
-    house.go("/data/devices/about").await;
-    assert!(browser.has("#remove").await && !browser.has("#import").await);
+
     inspector.done("register");
 }

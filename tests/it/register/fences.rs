@@ -19,7 +19,7 @@ async fn a_backup_brings_states_back_under_higher_fences_each_time() {
     let (new, third) = tokio::join!(async { Node::start(&dir.path().join("new")).await }, async {
         Node::start(&dir.path().join("third")).await
     });
-    for (node, query) in [(&new, ""), (&new, "?bucket=devices"), (&third, "")] {
+    for (node, query) in [(&new, ""), (&third, ""), (&third, "?bucket=devices")] {
         let owner = node.owner();
         call(&owner, "DELETE", "/v1/buckets/devices", &[], "").await;
         let report = call(&owner, "POST", &format!("/v1/restore{query}"), &[], file.clone()).await;
