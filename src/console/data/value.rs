@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::data::edit::Editor;
 use crate::data::preview::{Preview, View};
+use crate::data::register;
 use crate::data::snippets::Snippets;
 use crate::data::{preview, snippets};
 use crate::page::{Answer, Page, Section, Visit};
@@ -142,6 +143,9 @@ pub struct KeyQuery<'a> {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
+    if register::is_one(&node, &bucket).await? {
+        return Box::pin(register::one(&node, &visit, &parts.uri, bucket)).await;
+    }
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
     let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
