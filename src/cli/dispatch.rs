@@ -3,7 +3,7 @@
 use crate::documents;
 use crate::site;
 use crate::watch;
-use crate::{cache, presence, sinks};
+use crate::{cache, presence, register, sinks};
 use ringfort_base::exit::Exit;
 use tokio::runtime;
 
@@ -31,10 +31,7 @@ pub fn run(arguments: &Arguments) -> Result<u8, Failure> {
 
 async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     let as_json = arguments.global.json;
-    let client = || {
-        let config = RunArguments::default().load()?;
-        connect::connect(&arguments.global, &config)
-    };
+    let client = || connect::connect(&arguments.global, &RunArguments::default().load()?);
     match command {
         Command::Run(_) | Command::Alone(_) => Ok(()),
         Command::Install(options) => install::install(options, &arguments.global).await,
@@ -78,6 +75,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Document(command) => documents::document(&client()?, command, as_json).await,
         Command::Route(command) => documents::route(&client()?, command, as_json).await,
         Command::Presence(command) => presence::presence(&client()?, command, as_json).await,
+        Command::Register(command) => register::register(&client()?, command, as_json).await,
         Command::Cache(options) => cache::cache(&client()?, options).await,
         Command::Task(command) => tasks::task(&client()?, command, as_json).await,
         Command::Programs => tasks::programs(&client()?, as_json).await,
