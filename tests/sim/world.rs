@@ -364,8 +364,12 @@ impl World {
         self.io.fanout = Fanout::All;
         self.io.trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
-        self.io.old_view_until.fill(0);
+
         for host in 0..self.nodes.len() {
+            // The views that were held back are queued for the planned end of that fault.
+            if std::mem::take(&mut self.io.old_view_until[host]) > self.io.queue.now() {
+                self.io.queue.after(0, Event::View { host, index: self.io.log.len() - 1 });
+            }
             self.nodes[host].crash_in = None;
             self.nodes[host].clock_ms = 0;
             if self.nodes[host].paused.is_some() {

@@ -67,7 +67,7 @@ impl Node {
         let misses = |seen: &Context| here.is_none_or(|here| !here.context.includes(seen));
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
-            Kind::Lww | Kind::Strong => wanted.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register => wanted.keyed,
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
