@@ -14,7 +14,7 @@ use crate::kv::list::Range;
 use ringfort_base::{checksum, codec, time};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::object::coding;
+
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::register::{RefusedState, Row, refused_bucket};
@@ -40,7 +40,7 @@ impl RefusedView {
     fn of(name: &str, RefusedState { id_b64, by, at, row }: RefusedState) -> Self {
         let ((id, id_b64), size) =
             (id_texts(&codec::from_base64(&id_b64).unwrap_or_default()), row.size().unwrap_or(0));
-        let content_type = coding::split(row.content_type.as_deref().unwrap_or_default()).0.to_owned();
+        let content_type = row.content_type.unwrap_or_default();
         Self { name: name.to_owned(), id, id_b64, fence: row.fence, by, at, size, content_type }
     }
 }

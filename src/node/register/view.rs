@@ -9,7 +9,7 @@ use crate::kv::list::Range;
 use ringfort_base::codec;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::object::coding;
+
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::kv::strong::operation;
 use ringfort_proto::register::Row;
@@ -61,7 +61,7 @@ pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
 impl IdView {
     fn of(id: &[u8], row: &Row, etag: Option<String>) -> Self {
         let ((id, id_b64), since) = (id_texts(id), row.since.clone());
-        let content_type = row.content_type.as_deref().map(|stored| coding::split(stored).0.to_owned());
+        let content_type = row.content_type.clone();
         Self { id, id_b64, fence: row.fence, etag, holder: None, since, next: None, size: row.size(), content_type }
     }
 

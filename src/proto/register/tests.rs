@@ -104,12 +104,18 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     state.apply(Command::Task(retire.clone())).unwrap();
     let stored = postcard::to_stdvec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
-    assert_eq!(codec::hex(&stored[stored.len() - 45..]), "06040001010007250118303030303030303030303030303030312e333030302e6731026731b817010001010102");
+    assert_eq!(
+        codec::hex(&stored[stored.len() - 45..]),
+        "06040001010007250118303030303030303030303030303030312e333030302e6731026731b817010001010102"
+    );
     let enrol = TaskCommand::Enrol { life: life(1), url: Some("u".to_owned()), register };
     let commands =
         [Command::Task(enrol), Command::Task(retire), Command::RaiseFences { register: "r".to_owned(), floor: 5 }];
     assert!(commands.iter().all(|command| command.level() == Level::ONE));
-    assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), "GOLD4");
+    assert_eq!(
+        codec::hex(&postcard::to_stdvec(&commands).unwrap()),
+        "1504026731b81701010175011505026732b8170200001c017205"
+    );
 }
 
 /// A leader whose commands are committed at once.

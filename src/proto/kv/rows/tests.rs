@@ -8,6 +8,7 @@ use crate::kv::causal::{Actor, Dot};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
 use crate::kv::quorum::Quorum;
+use crate::kv::strong::cell::{Ballot, Cell};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 
@@ -201,4 +202,28 @@ fn a_row_tells_as_much_as_was_asked_for_and_its_weight_is_enough() {
         let bytes = postcard::to_stdvec(&Row::of(&entry, depth)).unwrap();
         assert!(entry.weight() >= bytes.len(), "{depth:?}: {} for {}", entry.weight(), bytes.len());
     }
+}
+
+#[test]
+fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promised_nothing_since() {
+    let ballot = |counter| Ballot { stamp: Stamp(counter), dot: dot(counter) };
+    let is_doubtful = |of_a: Option<(u64, u64)>, of_b| {
+        let mut merging = Merging::new(both(), Way::Forward, Kind::Strong, b"");
+        for (owner, ballots) in [(A, of_a), (B, of_b)] {
+            let cell = ballots.map(|(promised, accepted)| Cell {
+                promised: ballot(promised),
+                accepted: ballot(accepted),
+                ..Cell::of(None)
+            });
+            merging
+                .take(owner, cell.map(|cell| row("k", cell.into_object(), Kind::Strong)).into_iter().collect(), false)
+                .unwrap();
+        }
+        matches!(merging.step(), Step::Entry(entry) if entry.is_doubtful)
+    };
+    assert!(!is_doubtful(Some((2, 2)), Some((2, 2))));
+    for other in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {
+        assert!(is_doubtful(Some((2, 2)), other) && is_doubtful(other, Some((2, 2))), "{other:?}");
+    }
+    assert!(is_doubtful(Some((3, 2)), Some((3, 2))));
 }

@@ -81,7 +81,10 @@ mod tests {
         let (outcome, _) = cell.state.apply(&operation, dot, ballot.stamp, keeping);
         cell.state.note(ballot, keeping);
         let stored = cell.clone().into_object().encode(&place);
-        assert_eq!(codec::hex(&stored), "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870");
+        assert_eq!(
+            codec::hex(&stored),
+            "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870"
+        );
         assert_eq!(Cell::of(Some(&Object::decode(&place, &stored).unwrap())), cell);
 
         let steps = [
@@ -100,6 +103,9 @@ mod tests {
         let request = Request { operation, tried: vec![(ballot, outcome.clone())] };
         let decided = Decided { end: End::Done(outcome), accepted_by: vec![NodeId(1)], was_crowded: true };
         let questions = steps.map(|step| Question { place: WireKey::from(&place), epoch: 1, floor: 2, step });
-        assert_eq!(codec::hex(&postcard::to_stdvec(&(questions, answers, request, decided)).unwrap()), "GOLD2");
+        assert_eq!(
+            codec::hex(&postcard::to_stdvec(&(questions, answers, request, decided)).unwrap()),
+            "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"
+        );
     }
 }
