@@ -209,6 +209,27 @@ async fn a_backup_of_format_one_is_restored_for_ever() {
     assert_eq!(ask(&owner, "GET", "/v1/kv/readings/plain", "").await.text(), "Grüße");
 }
 
+/// Format 2 with a strong bucket, a register with a refused state, and a sink with an undelivered change. It is never made anew.
+#[tokio::test]
+async fn a_backup_with_a_register_and_a_sink_is_restored_for_ever() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    let file = include_bytes!("../fixtures/backup-2-register.gz").to_vec();
+    let report = ask(&owner, "POST", "/v1/restore", file).await.json();
+    // The refused state expires.
+    let rows = report["stored"].as_u64().zip(report["expired"].as_u64()).map(|(stored, expired)| stored + expired);
+    assert_eq!(rows, Some(5), "{report}");
+    let get = async |path: &str| ask(&owner, "GET", &format!("/v1/{path}"), "").await;
+    assert_eq!(get("buckets/accounts").await.json()["kind"], "strong");
+    assert_eq!(get("kv/accounts/balance").await.text(), "100");
+    assert_eq!(get("register/devices/a/state").await.text(), r#"{"messages":1}"#);
+    assert_eq!(get("register/devices/b/state").await.text(), "plain text");
+    assert_eq!(get("register/devices/b").await.json()["holder"], Value::Null);
+    let waits = async || get("sinks/erp").await.json()["waiting"].as_u64().filter(|waiting| *waiting > 0);
+    eventually("the undelivered change", waits).await;
+}
+
 /// A backup of format 2, as release 0.3.0 wrote it. It is never made anew either.
 #[tokio::test]
 async fn a_backup_of_format_two_is_restored_for_ever() {
