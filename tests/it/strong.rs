@@ -351,3 +351,16 @@ async fn the_manual_and_the_commands_work() {
     run(&format!("kv rm accounts k --if-match {}", second["etag"].as_str().unwrap()), 0);
     assert_eq!(run("kv get accounts k --etag", 66).out, "");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timed_many_large_writes_at_once_are_stored_or_refused_as_busy() {
+    let cluster = Cluster::start(3).await;
+    create(&cluster.client(0), "large").await;
+    let write = async |number: usize| {
+        let (path, body) = (format!("/v1/kv/large/k{number}"), vec![number as u8; 1024 * 1024]);
+        let reply = call(&cluster.client(number % 3), "PUT", &path, &[], body).await;
+        assert!(reply.status == 200 || reply.problem().1 == "busy", "{reply:?}");
+        reply.status == 200
+    };
+    assert!(futures_util::future::join_all((0..48).map(write)).await.contains(&true));
+}

@@ -6,12 +6,13 @@ mod courier;
 mod queue;
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::handle::Cluster;
@@ -30,7 +31,7 @@ use ringfort_base::{pulse, time};
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Sibling, Stamp};
+use ringfort_proto::kv::object::{Action, Sibling, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
@@ -40,6 +41,13 @@ use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::{self, Response, Why, WireKey};
 use ringfort_store::partition::open::DiskStore;
 
+/// How long a request waits for a majority that is out of reach.
+const NO_MAJORITY_MS: u64 = 1500;
+/// How long it waits for one that is slow. A node that has handed it over waits a little longer.
+const SLOW_MAJORITY_MS: u64 = (OPERATION_BUDGET.as_secs() - 1) * 1000;
+/// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would time out together.
+const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
+const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// How long a node hands the requests of a key over at once, after it has met a rival there.
 const CONTENDED_MS: u64 = 1000;
 /// A node from which nothing came for this long is out of reach. Connections ping twice as often.
@@ -60,6 +68,7 @@ pub(crate) struct Strong {
     contended: Mutex<HashMap<IndexKey, u64>>,
     /// The last dot that a proposal of this process has reserved.
     dots: AtomicU64,
+    large: Semaphore,
     counts: Counts,
 }
 
@@ -95,7 +104,18 @@ impl Strong {
         let acceptor = Arc::new(Acceptor::new(Arc::clone(&store), Arc::clone(&control), Arc::clone(&cluster)));
         let courier = Courier::new(Arc::clone(&acceptor));
         let (queues, contended, dots, counts) = Default::default();
-        Self { store, control, cluster, acceptor, courier, queues, contended, dots, counts }
+        Self {
+            store,
+            control,
+            cluster,
+            acceptor,
+            courier,
+            queues,
+            contended,
+            dots,
+            large: Semaphore::new(LARGE_BYTES_AT_ONCE),
+            counts,
+        }
     }
 
     pub(crate) async fn read(self: &Arc<Self>, place: &IndexKey) -> Result<Option<Sibling>, NodeError> {
@@ -115,10 +135,32 @@ impl Strong {
     }
 
     pub(crate) async fn write(self: &Arc<Self>, place: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
-        match self.decide(place, operation, now_ms()).await? {
+        let began_ms = now_ms();
+        let _room = match &operation {
+            Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
+                Some(Box::pin(self.room(place, body.0.len(), began_ms)).await?)
+            }
+            Operation::Write { .. } | Operation::Read => None,
+        };
+        match self.decide(place, operation, began_ms).await? {
             (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
             (Outcome::Found(_), _) => Err(NodeError::Unknown),
+        }
+    }
+
+    /// Waits in line with other large values. It leaves a third of the request's time for the proposal.
+    async fn room(&self, place: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
+        let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
+        loop {
+            if let Ok(permit) = timeout(Duration::from_millis(CHECK_EVERY_MS), &mut turn).await {
+                return permit.map_err(|_closed| NodeError::Stopping);
+            }
+            match now_ms() - began_ms {
+                waited_ms if waited_ms >= SLOW_MAJORITY_MS / 3 * 2 => return Err(NodeError::Busy),
+                NO_MAJORITY_MS.. if !self.reaches_majority(place, &[]) => return Err(self.why_failed(place)),
+                _ => {}
+            }
         }
     }
 
@@ -260,6 +302,14 @@ impl Strong {
     fn reaches(&self, node: NodeId) -> bool {
         node == self.cluster.who.node
             || self.cluster.wire.get().and_then(|wire| wire.heard_ago(node)).is_some_and(|ago| ago < HEARD_WITHIN)
+    }
+
+    fn reaches_majority(&self, place: &IndexKey, without: &[NodeId]) -> bool {
+        rules_of(&self.control.view(), place).is_some_and(|(rules, _)| {
+            let mut owners = rules.owners();
+            owners.retain(|owner| self.reaches(*owner) && !without.contains(owner));
+            rules.can_read(&owners)
+        })
     }
 
     /// Another node that proposes for a contended key; none if this one does.

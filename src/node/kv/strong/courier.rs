@@ -47,6 +47,8 @@ pub(super) enum Heard {
     Accepted,
     Rejected(Stamp),
     Failed,
+    /// No answer came, which may be a matter of load.
+    Silent,
     /// With the index of the owner's view.
     Outdated {
         view: u64,
@@ -112,14 +114,14 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
     }
     while let Some(Answers { from, letters: positions, answers, view, steady_ms }) = waits.next().await {
         // The first answer of another owner mostly completes the majority. Until then the next batch grows.
-        if from != me && !answers.is_empty() {
+        if from != me && steady_ms.is_some() {
             drop(turn.take());
         }
         let mut answers = answers.into_iter();
         for letter in positions.into_iter().filter_map(|at| letters.get(at)) {
             let heard = hear(answers.next(), letter, view, steady_ms);
             if from != me
-                && matches!((&letter.question.step, &heard), (Step::Accept(_), Heard::Failed))
+                && matches!((&letter.question.step, &heard), (Step::Accept(_), Heard::Failed | Heard::Silent))
                 && let Some(place) = letter.question.place.get()
             {
                 acceptor.cluster.missed(from, &place);
@@ -145,7 +147,8 @@ fn ask(acceptor: &Arc<Acceptor>, from: NodeId, letters: Vec<usize>, questions: V
             Ok(ResponseFrame { response: Response::Votes(answers), view, steady_ms, .. }) => {
                 Answers { from, letters, answers, view, steady_ms: Some(steady_ms) }
             }
-            Ok(_) | Err(_) => Answers { from, letters, answers: Vec::new(), view, steady_ms: None },
+            Ok(_) => Answers { from, answers: vec![Answer::Failed; letters.len()], letters, view, steady_ms: None },
+            Err(_) => Answers { from, letters, answers: Vec::new(), view, steady_ms: None },
         }
     })
 }
@@ -162,6 +165,7 @@ fn hear(answer: Option<Answer>, letter: &Letter, view: u64, steady_ms: Option<u6
         Some(Answer::Accepted) => Heard::Accepted,
         Some(Answer::Rejected(stamp)) => Heard::Rejected(stamp),
         Some(Answer::Outdated { floor }) => Heard::Outdated { view, floor },
-        Some(Answer::HoldsKnown | Answer::Failed) | None => Heard::Failed,
+        Some(Answer::HoldsKnown | Answer::Failed) => Heard::Failed,
+        None => Heard::Silent,
     }
 }

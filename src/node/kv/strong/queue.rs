@@ -7,13 +7,13 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::courier::{Heard, Letter, Reply};
-use super::{CHECK_EVERY_MS, Strong, count, rules_of};
+use super::{CHECK_EVERY_MS, NO_MAJORITY_MS, SLOW_MAJORITY_MS, Strong, count, rules_of};
 use crate::cluster::view::now_ms;
 use crate::kv::coordinator::timer::Timer;
 use crate::kv::mint;
 use crate::worker;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::time;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
@@ -25,10 +25,6 @@ use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Propos
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::WireKey;
 
-/// How long a request waits for a majority that is out of reach.
-const NO_MAJORITY_MS: u64 = 1500;
-/// How long it waits for one that is slow. A node that has handed it over waits a little longer.
-const SLOW_MAJORITY_MS: u64 = (OPERATION_BUDGET.as_secs() - 1) * 1000;
 /// Requests that wait for one key. Further ones are refused.
 const WAITING_MAX: usize = 4096;
 /// The shortest rest between two proposals that only read.
@@ -215,6 +211,7 @@ impl Queue {
                 self.strong.store.raise_floor(self.place.partition(), floor);
                 Input::Outdated
             }
+            Heard::Silent => Input::Failed,
             Heard::Holds(None) | Heard::Failed => {
                 self.failing.push(from);
                 Input::Failed
@@ -228,16 +225,13 @@ impl Queue {
         if self.core.poll_timeout().is_none_or(|until_ms| now_ms < until_ms) {
             return;
         }
-        let has_majority = rules_of(&self.strong.control.view(), &self.place).is_some_and(|(rules, _)| {
-            let mut owners = rules.owners();
-            owners.retain(|owner| self.strong.reaches(*owner) && !self.failing.contains(owner));
-            rules.can_read(&owners)
-        });
-        if has_majority {
+        if self.strong.reaches_majority(&self.place, &self.failing) {
             let later = |it: &Ticket| {
                 if it.tell.is_closed() { 0 } else { (now_ms + CHECK_EVERY_MS).min(it.began_ms + SLOW_MAJORITY_MS) }
             };
             self.core.postpone(now_ms, later);
+            self.core
+                .prolong_round((now_ms + CHECK_EVERY_MS).min(self.basis.began_ms + 2 * time::millis(ANSWER_BUDGET)));
         }
         self.core.handle_timeout(now_ms);
     }

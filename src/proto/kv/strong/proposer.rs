@@ -274,6 +274,13 @@ impl<T> Proposer<T> {
         self.queue.iter_mut().filter(|it| it.deadline_ms <= now_ms).for_each(|it| it.deadline_ms = later(&it.ticket));
     }
 
+    /// Lets the round that is under way last until then. A new proposal would only add to the load of slow owners.
+    pub fn prolong_round(&mut self, until_ms: u64) {
+        if self.proposal.is_some() {
+            self.until_ms = self.until_ms.max(Some(until_ms));
+        }
+    }
+
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let end =
             |it: Waiting<T>| Effect::End(it.ticket, if it.request.is_untried() { End::Failed } else { End::Unknown });
