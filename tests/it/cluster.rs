@@ -42,6 +42,20 @@ pub fn free_ports(count: u16) -> u16 {
     (first..32_000).step_by(usize::from(count)).find(fits).unwrap()
 }
 
+/// Whether a thread of this process group runs, or could be woken.
+fn has_live_thread(group: Pid) -> bool {
+    let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let state_in_group = |dir: &PathBuf| {
+        let stat = std::fs::read_to_string(dir.join("stat")).ok()?;
+        let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+        let state = fields.next()?.to_owned();
+        (fields.nth(1)? == group.as_raw_nonzero().to_string()).then_some(state)
+    };
+    let processes = entries("/proc".into()).filter(|process| state_in_group(process).is_some());
+    let mut states = processes.flat_map(|process| entries(process.join("task"))).filter_map(|it| state_in_group(&it));
+    states.any(|state| state == "R" || state == "S")
+}
+
 impl Cluster {
     pub async fn start(nodes: u16) -> Self {
         Self::start_of(support::BINARY, nodes).await
@@ -97,6 +111,11 @@ impl Cluster {
 
     pub fn signal(&self, node: usize, signal: Signal) {
         kill_process_group(self.pid(node), signal).unwrap();
+        // A process stops only when one of its threads gets a processor. Until then the others may still answer.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(2);
+        while signal == Signal::STOP && has_live_thread(self.pid(node)) && std::time::Instant::now() < deadline {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
     }
 
     /// Starts a node again with what its directory remembers.
