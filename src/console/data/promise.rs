@@ -45,8 +45,8 @@ pub fn of(definition: &Definition) -> Promise {
             }
             Kind::Lww => "If two devices write the same key at the same moment, the later one stays.",
             Kind::Strong => "If two devices write the same key at the same moment, the machines agree which is first. Compare-and-set holds across all machines.",
-Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
-},
+            Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
+        },
         split: kind.is_strong().then_some(
             "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
         ),
