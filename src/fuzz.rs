@@ -2,6 +2,8 @@
 //! replay of their seeds in `tests/it/corpus.rs`. Each panics where something does not hold.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use ringfort_proto::kv::map::{self, patch::Patch};
+use ringfort_proto::kv::pointer;
 
 use ringfort_api::{admin, batch, bucket, kv};
 use ringfort_base::checksum::HmacKey;
@@ -35,7 +37,7 @@ use ringfort_store::partition::record as object_record;
 pub type Target = fn(&[u8]);
 
 /// All of them by name: the name of the fuzzer and of its directory of seeds.
-pub const TARGETS: [(&str, Target); 12] = [
+pub const TARGETS: [(&str, Target); 13] = [
     ("codecs", codecs),
     ("config", config),
     ("control", control),
@@ -47,6 +49,7 @@ pub const TARGETS: [(&str, Target); 12] = [
     ("import_ndjson", import_ndjson),
     ("journal", journal),
     ("member_message", member_message),
+    ("records", records),
     ("request", request),
 ];
 
@@ -170,6 +173,24 @@ pub fn documents(bytes: &[u8]) {
         [bucket::read_document(bytes).err(), admin::read_documents(bytes).err(), batch::read_document(bytes).err()];
     for refusal in refusals.into_iter().flatten() {
         assert!(refusal.status.is_client_error() && refusal.detail.contains("nothing was changed"));
+    }
+}
+
+/// Each line as a write to one record, and as a JSON pointer into it. A record stays JSON that a `PUT` gives back unchanged.
+pub fn records(bytes: &[u8]) {
+    let mut record: Option<String> = None;
+    for line in bytes.split(|byte| *byte == b'\n') {
+        let patches = [Patch::of_operations(line), Patch::of_merge_patch(line)];
+        let patched = patches
+            .iter()
+            .flatten()
+            .find_map(|patch| map::patch_plain(record.as_deref().map(str::as_bytes), patch).ok());
+        record = patched.unwrap_or_else(|| map::normal(line).ok().or(record.take()));
+        if let Some(json) = &record {
+            assert_eq!(map::normal(json.as_bytes()).as_ref(), Ok(json));
+        }
+        let _any = pointer::of_field(&String::from_utf8_lossy(line))
+            .map(|path| pointer::find(record.as_deref().unwrap_or_default().as_bytes(), &path));
     }
 }
 

@@ -131,6 +131,7 @@ enum Kind {
     Get,
     Put,
     Delete,
+    Patch,
 }
 
 /// The answers in the order of the operations.
@@ -148,8 +149,8 @@ enum Answer {
 }
 
 /// A value; JSON byte for byte as it is stored.
-#[derive(Serialize)]
-struct Reading {
+#[derive(Serialize, Default)]
+pub(crate) struct Reading {
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -163,6 +164,34 @@ struct Reading {
     context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unavailable_fields: Vec<String>,
+}
+
+impl Reading {
+    fn of(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
+        let (content_type, body) = sibling.live(now_ms)?;
+        let json = Some(&*body.0).filter(|_| is_json(content_type) && sibling.coding().is_empty());
+        let value = json.and_then(|json| serde_json::from_slice::<Box<RawValue>>(json).ok());
+        Some(Self {
+            value_b64: value.is_none().then(|| codec::base64(&body.0)),
+            value,
+            content_type: content_type.to_owned(),
+            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
+            ..Self::default()
+        })
+    }
+
+    /// As the watch gives it: `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
+    pub(crate) fn listed(sibling: &Sibling, now_ms: u64) -> Option<Self> {
+        let reading = Self::of(sibling, now_ms, coding::may_be_json)?;
+        let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0)
+            .ok()
+            .filter(|_| reading.value.is_none() && sibling.coding().is_empty());
+        Some(Self { value_b64: reading.value_b64.filter(|_| text.is_none()), text: text.map(str::to_owned), ..reading })
+    }
 }
 
 /// `POST /v1/batch`.
@@ -195,7 +224,7 @@ pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
 async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> Answer {
     let done = match op.op {
         Kind::Get => read(node, caller, op, room).await,
-        Kind::Put | Kind::Delete => write(node, caller, op).await.map(Answer::Other),
+        Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await.map(Answer::Other),
     };
     done.unwrap_or_else(|problem| {
         let mut answer = json!({
@@ -244,20 +273,13 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> 
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
     take(room, bytes)?;
-    let value = |sibling: &Sibling| {
-        let (content_type, body) = sibling.live(found.now_ms)?;
-        let json = content_type == "application/json" && sibling.coding().is_empty();
-        let value = serde_json::from_slice::<Box<RawValue>>(&body.0).ok().filter(|_| json);
-        let value_b64 = value.is_none().then(|| codec::base64(&body.0));
-        let content_type = content_type.to_owned();
-        let content_encoding = Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty());
-        Some(Reading { status: None, value, value_b64, content_type, content_encoding, context: None, etag: None })
-    };
+    let value = |sibling| Reading::of(sibling, found.now_ms, |content_type| content_type == "application/json");
     let values: Vec<Reading> = found.object.live(found.now_ms).filter_map(value).collect();
     match <[Reading; 1]>::try_from(values) {
         Ok([only]) => {
             let etag = Some(found.object.etag(found.now_ms));
-            Ok(Answer::Read(Reading { status: Some(200), context: Some(found.context), etag, ..only }))
+            let (context, unavailable_fields) = (Some(found.context), found.unavailable);
+            Ok(Answer::Read(Reading { status: Some(200), context, etag, unavailable_fields, ..only }))
         }
         Err(none) if none.is_empty() => Err(absent()),
         Err(siblings) => Ok(Answer::Several { status: 300, siblings, context: found.context }),
@@ -285,12 +307,18 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Probl
 fn action(op: &Op<'_>) -> Result<Action, Problem> {
     match (op.op, op.value, &op.value_b64) {
         (Kind::Delete, None, None) => Ok(Action::Delete),
+        (Kind::Patch, Some(value), None) => {
+            crate::maps::action(op.content_type.as_deref().unwrap_or_default(), value.get().as_bytes())
+        }
         (Kind::Put, Some(value), None) => put("application/json", "", value.get().as_bytes().to_vec()),
         (Kind::Put, None, Some(value)) => {
             let or_none = |text: &'_ Option<String>| text.clone().unwrap_or_default();
             put(&or_none(&op.content_type), &or_none(&op.content_encoding), decode(value)?)
         }
-        _ => Err(Problem::unprocessable("bad_document", "a put has one of `value` and `value_b64`, a delete neither")),
+        _ => Err(Problem::unprocessable(
+            "bad_document",
+            "a put has one of `value` and `value_b64`, a patch has `value`, a delete neither",
+        )),
     }
 }
 
@@ -319,9 +347,9 @@ fn describe_batch() -> Described {
 }
 
 const SCHEMAS: &str = r#"
-Batch = { ops: [{ op: "get" | "put" | "delete", bucket: text, content_type?: text, context?: text, key?: text,
+Batch = { ops: [{ op: "get" | "put" | "delete" | "patch", bucket: text, content_type?: text, context?: text, key?: text,
     key_b64?: base64, ttl?: duration, value?: any, value_b64?: base64 }; ..1000] }
-BatchAnswers = { results: [{ status: 200, content_type: text, context?: text, etag?: text, value?: any,
+BatchAnswers = { results: [{ status: 200, unavailable_fields?: [text], content_type: text, context?: text, etag?: text, value?: any,
     value_b64?: base64 } | { status: 300, siblings: [{ content_type: text, context?: text, etag?: text, value?: any,
     value_b64?: base64 }], context: text } | { status: 200, receipt: Receipt } | { status: refusal, code: text,
     detail: text, outcome?: "failed" | "unknown" }] }

@@ -1,5 +1,7 @@
 //! `/v1/buckets`: definitions.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
 use axum::routing;
@@ -59,8 +61,12 @@ pub(crate) static ROUTES: Routes = Routes {
     schemas: SCHEMAS,
 };
 
-/// Kinds that are named in the surface and come later.
-const LATER: [&str; 4] = ["counter", "set", "map", "flag"];
+#[derive(Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum Consistency {
+    Strong,
+    Merged,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -73,6 +79,7 @@ struct Document {
     #[serde(default, deserialize_with = "given")]
     ttl: Option<Option<String>>,
     class: Option<Class>,
+    fields: Option<BTreeMap<String, Consistency>>,
 }
 
 /// Tells a field that is null from one that is missing.
@@ -80,7 +87,9 @@ fn given<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, 
     Option::deserialize(field).map(Some)
 }
 
-fn view(name: &str, bucket: &Bucket) -> Value {
+fn view(node: &Node, name: &str, bucket: &Bucket) -> Value {
+    let state = node.state();
+    let fields: BTreeMap<_, _> = state.schema(bucket.id).strong.iter().map(|name| (name, "strong")).collect();
     let definition = &bucket.definition;
     json!({
         "name": name,
@@ -92,6 +101,7 @@ fn view(name: &str, bucket: &Bucket) -> Value {
         "class": definition.class,
         "weak": definition.is_weak(),
         "columns": bucket.columns,
+        "fields": fields,
     })
 }
 
@@ -99,7 +109,7 @@ fn view(name: &str, bucket: &Bucket) -> Value {
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
     let buckets = node.buckets();
     let reached = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
-    let all: Vec<_> = reached.map(|(name, bucket)| view(name, bucket)).collect();
+    let all: Vec<_> = reached.map(|(name, bucket)| view(&node, name, bucket)).collect();
     std::future::ready(Json(json!({ "buckets": all }))).await
 }
 
@@ -107,7 +117,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
     let name = path::segment(uri.path(), 2)?;
     let bucket = node.control().bucket_view(&name).await?;
-    std::future::ready(Ok(Json(view(&name, &bucket)))).await
+    std::future::ready(Ok(Json(view(&node, &name, &bucket)))).await
 }
 
 /// `PUT /v1/buckets/{name}`.
@@ -121,7 +131,7 @@ pub async fn make(
     let options = options(body::document(&node, &parts.headers, body).await?)?;
     let made = node.control().put_bucket(&caller, &name, options).await?;
     let bucket = node.control().bucket_view(&name).await?;
-    Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&name, &bucket))))
+    Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
 }
 
 /// Reads a document, without a node.
@@ -139,7 +149,18 @@ fn options(document: Document) -> Result<BucketOptions, Problem> {
         Some(None) => Some(None),
         Some(Some(ttl)) => Some(Some(query::ttl_ms("ttl", &ttl)?)),
     };
-    Ok(BucketOptions { kind, n: document.n, r: document.r, w: document.w, ttl_ms, class: document.class })
+    let strong_fields = document
+        .fields
+        .map(|all| all.into_iter().filter(|(_, how)| *how == Consistency::Strong).map(|(name, _)| name).collect());
+    Ok(BucketOptions {
+        kind,
+        strong_fields,
+        n: document.n,
+        r: document.r,
+        w: document.w,
+        ttl_ms,
+        class: document.class,
+    })
 }
 
 fn parse_kind(kind: &str) -> Result<Kind, Problem> {
@@ -148,13 +169,16 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         "lww" => Ok(Kind::Lww),
         "strong" => Ok(Kind::Strong),
         "register" => Ok(Kind::Register),
-        later if LATER.contains(&later) => {
-            let detail = format!("buckets of kind `{later}` come in a later release; nothing was changed");
+        "map" => Ok(Kind::Map),
+        "counter" | "set" | "flag" => {
+            let detail =
+                format!("a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed");
+            // Programs know this code from the releases that had no maps.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         other => {
             let detail = format!(
-                "kind is `{}`; it is siblings, lww, strong or register; nothing was changed",
+                "kind is `{}`; it is siblings, lww, map, strong or register; nothing was changed",
                 other.escape_default()
             );
             Err(Problem::unprocessable("out_of_range", detail))
@@ -173,9 +197,9 @@ pub async fn remove(
 }
 
 const SCHEMAS: &str = r#"
-Bucket = { name: bucket_name, kind: "siblings" | "lww" | "strong" | "register", n: replicas, r: replicas, w: replicas, ttl: text | null,
-    class: "losable" | "normal" | "critical", weak: flag, columns: [text] }
-BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww" | "strong" | "register", n?: replicas, r?: replicas,
-    ttl?: duration | null, w?: replicas }
+Bucket = { name: bucket_name, kind: "siblings" | "lww" | "map" | "strong" | "register", n: replicas, r: replicas, w: replicas, ttl: text | null,
+    class: "losable" | "normal" | "critical", weak: flag, columns: [text], fields: { *: "strong" } }
+BucketWish = { class?: "losable" | "normal" | "critical", kind?: "siblings" | "lww" | "map" | "strong" | "register", n?: replicas, r?: replicas,
+    ttl?: duration | null, w?: replicas, fields?: { *: "strong" | "merged" } }
 Buckets = { buckets: [Bucket] }
 "#;

@@ -19,7 +19,7 @@ use ringfort_http::route::Route;
 use ringfort_http::{change_stream, long_poll, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
-use ringfort_node::kv::requests::{ReadOptions, Value};
+use ringfort_node::kv::requests::Value;
 use ringfort_node::watch::subscription::EventId;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -46,11 +46,7 @@ async fn changes(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let (bucket, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["prefix", "values"])?);
-    let with_values = match query.text("values")? {
-        None | Some("false") => false,
-        Some("true") => true,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "`values` is true or false")),
-    };
+    let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     if prefix.len() > KEY_BYTES_MAX {
         return Err(Problem::bad_request(
@@ -79,13 +75,13 @@ pub(crate) async fn poll(
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
     };
-    let found = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
+    let found = node.keys().get_watched(&bucket, &key).await?;
     let now = answer(found.as_ref(), &headers)?;
     let is_known = now.status()
         == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
     let Some(mut waiter) = waiter.filter(|_| is_known) else { return Ok(now) };
     Ok(long_poll::answer(&node.clone(), now, async move {
-        let read = async || node.keys().get(&bucket, &key, ReadOptions::default()).await;
+        let read = async || node.keys().get_watched(&bucket, &key).await;
         let found = tokio::select! {
             changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
                 Ok(changed) => changed?,

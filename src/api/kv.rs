@@ -1,4 +1,4 @@
-//! `/v1/kv`: values, one at a time, and lists of keys.
+//! `/v1/kv`: values, one at a time.
 
 use axum::Json;
 use axum::body::Body;
@@ -27,7 +27,7 @@ use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
-use ringfort_node::kv::list::{Listed, Range};
+use ringfort_node::kv::list::Range;
 use ringfort_node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -38,12 +38,12 @@ use ringfort_proto::kv::rows::Way;
 /// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
-const WRITE_PARAMETERS: [&str; 2] = ["w", "ttl"];
+pub(crate) const WRITE_PARAMETERS: [&str; 2] = ["w", "ttl"];
 
 /// A value's path, as axum matches it.
-const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
+pub(crate) const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
 /// The same with nothing behind the slash: an empty key.
-const KV_EMPTY: &str = "/v1/kv/{bucket}/";
+pub(crate) const KV_EMPTY: &str = "/v1/kv/{bucket}/";
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -90,14 +90,6 @@ pub(crate) static ROUTES: Routes = Routes {
                 .touching(Touches::Nothing),
             Described::default,
         ),
-        Endpoint::new(
-            Route::new("GET", "/v1/kv/{bucket}", Need::ReadValues, "List keys in byte order, page by page", || {
-                routing::get(list)
-            })
-            .counted_as(Operation::List)
-            .touching(Touches::Keys),
-            describe_list,
-        ),
     ],
     schemas: SCHEMAS,
 };
@@ -108,6 +100,8 @@ pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
 pub const CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
 /// How old an answer may be.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
+/// The strong fields that the answer to a read lacks.
+const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavailable-fields");
 /// Names an operation over retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -182,6 +176,9 @@ pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Proble
     headers.insert(CONTEXT, header_value(&value.context));
     if first.is_some() {
         headers.insert(header::ETAG, etag);
+    }
+    if !value.unavailable.is_empty() {
+        headers.insert(UNAVAILABLE_FIELDS, header_value(&value.unavailable.join(", ")));
     }
     Ok(response)
 }
@@ -371,14 +368,6 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     coding::join(content_type, coding).map_err(|bad| Problem::bad_request("bad_header", bad.to_string()))
 }
 
-/// `GET /v1/kv/{bucket}`.
-pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let bucket = path::bucket(uri.path())?;
-    let (range, limit) = range(&Query::parse(&uri, &["prefix", "after", "after_b64", "limit"])?)?;
-    let found = node.keys().list(&bucket, range, limit).await?;
-    Ok(Json(page("keys", found.keys.iter().map(listed).collect(), found.next)).into_response())
-}
-
 /// The keys that a list is asked for, and how many of them.
 pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
@@ -402,14 +391,6 @@ pub(crate) fn page(name: &str, rows: serde_json::Value, next: Option<Vec<u8>>) -
     match next.map(String::from_utf8).transpose() {
         Ok(next) => json!({ name: rows, "next": next }),
         Err(bytes) => json!({ name: rows, "next": null, "next_b64": codec::base64(bytes.as_bytes()) }),
-    }
-}
-
-fn listed(one: &Listed) -> serde_json::Value {
-    let at = time::rfc3339(one.at_ms);
-    match std::str::from_utf8(&one.key) {
-        Ok(key) => json!({ "key": key, "size": one.size, "at": at }),
-        Err(_not_text) => json!({ "key_b64": codec::base64(&one.key), "size": one.size, "at": at }),
     }
 }
 
@@ -448,7 +429,11 @@ fn describe_read() -> Described {
         ),
     ];
     let responses = vec![
-        (200, "The value", Content::Stored),
+        (
+            200,
+            "The value. `Ringfort-Unavailable-Fields` names the strong fields of a record that it lacks",
+            Content::Stored,
+        ),
         (300, "Several concurrent values; `sibling` picks one", Content::Json("Siblings")),
         (304, "The value is still the one with this ETag", Content::Nothing),
         (400, "The key or a parameter is not one", Content::Problem),
@@ -473,7 +458,7 @@ fn describe_delete() -> Described {
     Described { parameters: write_parameters(), body: None, responses }
 }
 
-fn write_parameters() -> Vec<serde_json::Value> {
+pub(crate) fn write_parameters() -> Vec<serde_json::Value> {
     let key = json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX });
     vec![
         describe::query(
@@ -505,7 +490,7 @@ fn write_parameters() -> Vec<serde_json::Value> {
     ]
 }
 
-fn written() -> Vec<describe::Answer> {
+pub(crate) fn written() -> Vec<describe::Answer> {
     vec![
         (200, "On disk. In a strong bucket, the answer to a PUT has the new `ETag`", Content::Json("Receipt")),
         (400, "The key, the context or a header is not one", Content::Problem),
@@ -517,7 +502,7 @@ fn written() -> Vec<describe::Answer> {
         (414, "The key is longer than 1 KiB", Content::Problem),
         (
             422,
-            "A parameter is out of range, an lww bucket was given a condition, or a strong one a `ttl`",
+            "A parameter is out of range, or a condition, a `ttl` or the value does not suit the kind of the bucket",
             Content::Problem,
         ),
         (428, "A deletion needs the context of a read", Content::Problem),
@@ -547,8 +532,6 @@ pub(crate) fn describe_list() -> Described {
 }
 
 const SCHEMAS: &str = r#"
-ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64 }; ..1000], next: text | null,
-    next_b64?: base64 }
 Receipt = { outcome: "ok", context: text, acked_by: [count], owners: [count], synced: true, at: time,
     siblings?: count, weak?: flag, etag?: text }
 Siblings = { siblings: [{ sibling: count, content_type: text, size: count, at: time, value_b64: base64,

@@ -16,6 +16,7 @@ use crate::{
 };
 use crate::{cache, presence, register};
 use crate::{documents, routing as route_table};
+use crate::{indexes, lists, maps};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
@@ -23,6 +24,8 @@ use ringfort_proto::access::scope::Need;
 /// Values come first, because the gate searches the rows in this order.
 static FILES: &[&Routes] = &[
     &kv::ROUTES,
+    &maps::ROUTES,
+    &lists::ROUTES,
     &batch::ROUTES,
     &register::ROUTES,
     &admin::ROUTES,
@@ -38,6 +41,7 @@ static FILES: &[&Routes] = &[
     &crashes::ROUTES,
     &documents::ROUTES,
     &events::ROUTES,
+    &indexes::ROUTES,
     &logs::ROUTES,
     &nodes::ROUTES,
     &presence::ROUTES,

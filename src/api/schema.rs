@@ -45,6 +45,7 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         "name" if route.starts_with("/v1/sources/") => (of("bucket_name"), "The source", "stations"),
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),
         "name" if route.starts_with("/v1/documents/") => (of("bucket_name"), "The document", "tariff"),
+        "index" => (of("text"), "The index", "country"),
         "number" => (of("positive"), "The version", "43"),
         "path" => (of("text"), "What the rules of the routing table are matched against", "stations/EDDF"),
         "name" => (of("name"), "The name", "alice"),

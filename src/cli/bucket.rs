@@ -38,7 +38,7 @@ pub struct DefinitionArguments {
     /// Its name
     name: String,
     /// If a key is written twice at the same moment: `lww` keeps the last write, `siblings` keeps both, `strong` puts
-    /// them in one order, so compare-and-set holds. `register` gives each id one holder
+    /// them in one order, so compare-and-set holds. `map` merges the fields of JSON objects. `register` gives each id one holder
     #[arg(long)]
     kind: Option<String>,
     /// How many machines keep a copy of each value
@@ -56,6 +56,14 @@ pub struct DefinitionArguments {
     /// losable, normal or critical
     #[arg(long)]
     class: Option<String>,
+    /// Make a field of a `map` bucket strong: exact, but only where a majority is. Repeat it for more; it cannot change later
+    #[arg(long = "field", value_name = "NAME=strong", value_parser = field)]
+    fields: Vec<(String, String)>,
+}
+
+fn field(given: &str) -> Result<(String, String), &'static str> {
+    let parts = given.rsplit_once('=').filter(|(_, how)| ["strong", "merged"].contains(how));
+    parts.map(|(name, how)| (name.to_owned(), how.to_owned())).ok_or("write it as balance=strong")
 }
 
 impl DefinitionArguments {
@@ -68,6 +76,7 @@ impl DefinitionArguments {
             ("w", self.w.map(Value::from)),
             ("ttl", self.ttl.clone().map(|ttl| if ttl == "none" { Value::Null } else { ttl.into() })),
             ("class", self.class.clone().map(Value::from)),
+            ("fields", (!self.fields.is_empty()).then(|| self.fields.iter().cloned().collect())),
         ];
         for (name, value) in fields {
             if let Some(value) = value {
@@ -125,6 +134,13 @@ fn show(buckets: &[Value], as_json: bool) {
     let mut rows = vec![columns.map(str::to_uppercase).to_vec()];
     rows.extend(buckets.iter().map(|bucket| columns.map(|column| cell(bucket, column)).to_vec()));
     output::table(&rows);
+    for bucket in buckets {
+        let strong: Vec<&str> =
+            bucket["fields"].as_object().into_iter().flat_map(Map::keys).map(String::as_str).collect();
+        if !strong.is_empty() {
+            output::line(format_args!("strong fields of {}: {}", cell(bucket, "name"), strong.join(", ")));
+        }
+    }
 }
 
 /// A lifetime in the largest unit that says it whole, as it can be typed again.

@@ -1,6 +1,7 @@
 //! Runs every command but `run`, which starts a node.
 
 use crate::documents;
+use crate::indexes;
 use crate::site;
 use crate::watch;
 use crate::{cache, presence, register, sinks};
@@ -63,6 +64,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Site(command) => site::site(&client()?, command, as_json).await,
         Command::Recover(command) => recover::recover(command, as_json).await,
         Command::Rescue(options) => rescue::rescue(options, as_json).await,
+        Command::Index(command) => indexes::run(&client()?, command, as_json).await,
         Command::Bucket(command) => bucket::bucket(&client()?, command, as_json).await,
         Command::Kv(command) => kv::kv(&client()?, command, as_json).await,
         Command::Import(options) => transfer::import(&client()?, options, as_json).await,

@@ -7,10 +7,11 @@ use hyper::{Method, StatusCode};
 use serde_json::Value;
 
 use crate::client::{Client, escape, full};
+use crate::fields::{self, FieldCommand};
+use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
-use ringfort_proto::diagnostics::logline::text::one_line;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]
@@ -76,13 +77,11 @@ pub enum KvCommand {
         if_match: Option<String>,
     },
     /// List keys in byte order; control characters are escaped, and --json gives the exact keys
-    Ls {
-        /// The bucket
-        bucket: String,
-        /// Only keys that begin so
-        #[arg(long, default_value = "")]
-        prefix: String,
-    },
+    Ls(ListArguments),
+    /// Find keys by an index, in the order of its values; --from and --before are values then
+    Find(FindArguments),
+    #[command(flatten)]
+    Field(FieldCommand),
 }
 
 /// An ETag has quotes, but a shell takes them away.
@@ -94,7 +93,7 @@ fn quoted(etag: &str) -> Result<String, &'static str> {
     }
 }
 
-fn path(bucket: &str, key: &str) -> String {
+pub(crate) fn path(bucket: &str, key: &str) -> String {
     format!("/v1/kv/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()))
 }
 
@@ -135,7 +134,9 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             told(&receipt, "deleted", as_json);
             Ok(())
         }
-        KvCommand::Ls { bucket, prefix } => ls(client, bucket, prefix, as_json).await,
+        KvCommand::Ls(asked) => lists::ls(client, asked, as_json).await,
+        KvCommand::Find(asked) => lists::find(client, asked, as_json).await,
+        KvCommand::Field(command) => fields::run(client, command, as_json).await,
     }
 }
 
@@ -145,7 +146,7 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
     Ok(value)
 }
 
-fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
+pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
     value.filter(|text| *text != "-").map_or_else(read_stdin, |text| Ok(text.as_bytes().to_vec()))
 }
 
@@ -153,18 +154,25 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     let answer = client.send(Method::GET, &path(bucket, key), &[], full("")).await?;
     let several = answer.head.status == StatusCode::MULTIPLE_CHOICES;
     let etag = answer.header("etag").filter(|_| with_etag).map(str::to_owned);
+    let unavailable = answer.header("ringfort-unavailable-fields").map(str::to_owned);
     let bytes = answer.bytes().await?;
     if let Some(etag) = etag {
         output::line(etag);
     }
     output::raw(&bytes).map_err(|error| Failure::io("standard output", &error))?;
+    if let Some(fields) = unavailable {
+        return Err(Failure::new(
+            Exit::CheckWarned,
+            format!("these strong fields need a majority of the machines, and are left out: {fields}"),
+        ));
+    }
     if several {
         return Err(Failure::new(Exit::CheckWarned, "this key has several concurrent values; they are listed above"));
     }
     Ok(())
 }
 
-fn told(receipt: &Value, done: &str, as_json: bool) {
+pub(crate) fn told(receipt: &Value, done: &str, as_json: bool) {
     if as_json {
         output::json(receipt);
     } else {
@@ -177,24 +185,5 @@ fn told(receipt: &Value, done: &str, as_json: bool) {
                 "this key has {count} values side by side now; the next plain write replaces them all"
             ));
         }
-    }
-}
-
-async fn ls(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {
-    let mut after = String::new();
-    loop {
-        let path = format!("/v1/kv/{}?prefix={}{after}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
-        let page = client.ask(Method::GET, &path).await?;
-        for key in page.get("keys").and_then(Value::as_array).into_iter().flatten() {
-            match key.get("key").and_then(Value::as_str) {
-                Some(text) if !as_json => output::line(one_line(text)),
-                Some(_) | None => output::line(key),
-            }
-        }
-        after = match (page.get("next").and_then(Value::as_str), page.get("next_b64").and_then(Value::as_str)) {
-            (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
-            (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
-            (None, None) => return Ok(()),
-        };
     }
 }

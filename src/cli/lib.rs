@@ -26,9 +26,12 @@ pub mod doctor;
 pub mod documents;
 pub mod event_stream;
 pub mod events;
+pub mod fields;
+pub mod indexes;
 pub mod install;
 mod invite;
 pub mod kv;
+pub mod lists;
 pub mod load;
 pub mod logs;
 pub mod output;
@@ -140,7 +143,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "mail",
         ],
     ),
-    ("Data", &["bucket", "kv", "watch", "import", "source", "sink", "export", "backup", "restore", "load"]),
+    ("Data", &["bucket", "kv", "index", "watch", "import", "source", "sink", "export", "backup", "restore", "load"]),
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
@@ -254,6 +257,9 @@ pub enum Command {
     /// Read and write values
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Index fields of values, so that `kv find` finds their keys
+    #[command(subcommand)]
+    Index(indexes::IndexCommand),
     /// Import a CSV or NDJSON file
     Import(transfer::ImportArguments),
     /// Import a file or URL by a schedule

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 
 use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use ringfort_node::Node;
 
 use crate::show;
 use ringfort_http::problem::Problem;
@@ -17,10 +18,13 @@ pub mod about;
 pub mod buckets;
 pub mod edit;
 pub mod fields;
+pub mod find;
 pub mod imports;
+pub mod indexes;
 pub mod keys;
 pub mod preview;
 pub mod promise;
+pub mod record;
 pub mod register;
 pub mod snippets;
 pub mod upload;
@@ -184,6 +188,12 @@ fn is_format(letter: char) -> bool {
         '\u{ad}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{890}'..='\u{891}' | '\u{8e2}'
         | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
         | '\u{fff9}'..='\u{fffb}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}')
+}
+
+/// Whether a value of this bucket can have a time to live.
+fn takes_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    let bucket = node.control().bucket_here(bucket)?;
+    Ok(!bucket.definition.kind.is_strong() && node.state().strong_fields(bucket.id).is_none())
 }
 
 #[cfg(test)]

@@ -127,6 +127,15 @@ static ROUTES: &[Route] = &[
     Route::new("GET", data::RAW, Need::ReadData, "The bytes of a value, as a download or a picture", || {
         get(data::value::raw)
     }),
+    Route::new("GET", data::record::PATH, Need::Data, "The fields of a record, each with its form", || {
+        get(data::record::show)
+    }),
+    Route::new("POST", data::record::PATH, Need::Data, "Change one field", || post(data::record::change)),
+    Route::new("GET", data::indexes::PATH, Need::ReadData, "A bucket's indexes, and how far they are built", || {
+        get(data::indexes::show)
+    }),
+    Route::new("POST", data::indexes::PATH, Need::Data, "Create an index", || post(data::indexes::create)),
+    Route::new("POST", data::indexes::REMOVE, Need::Data, "Remove an index", || post(data::indexes::remove)),
     Route::new("POST", data::KEEP, Need::Data, "Keep one of several values", || post(data::edit::keep)),
     Route::new("POST", data::DELETE, Need::Data, "Delete a key", || post(data::edit::delete)),
     Route::new("POST", data::register::RESTORE, Need::Operate, "Restore a refused state", || post(data::register::act)),

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use ringfort_proto::kv::map::patch::Fault;
 use serde_json::{Map, Value};
 
 use ringfort_base::{codec, rng};
@@ -135,6 +136,9 @@ impl From<NodeError> for Problem {
             NodeError::BadContext(_) => new(StatusCode::BAD_REQUEST, "bad_context"),
             NodeError::OutOfRange { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
             NodeError::Refused(refusal) => refused(refusal, detail),
+            NodeError::BadPatch(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_patch"),
+            NodeError::Field { fault, .. } => refused(Refusal::Field { edit: None, fault }, detail),
+            NodeError::IndexBuilding(_) => new(StatusCode::SERVICE_UNAVAILABLE, "index_building").retry_after(1),
             NodeError::Corrupt { .. } => new(StatusCode::INTERNAL_SERVER_ERROR, "corrupt").outcome("failed"),
             NodeError::TooLarge { .. } => new(StatusCode::PAYLOAD_TOO_LARGE, "too_large").outcome("failed"),
             NodeError::Stopping => new(StatusCode::SERVICE_UNAVAILABLE, "stopping").outcome("failed").retry_after(1),
@@ -207,6 +211,17 @@ fn refused(refusal: Refusal, detail: String) -> Problem {
             return Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_idempotency_keys", detail).retry_after(5);
         }
         Refusal::TooManySiblings => (StatusCode::CONFLICT, "too_many_siblings"),
+        Refusal::ConditionOnMap => (StatusCode::UNPROCESSABLE_ENTITY, "condition_on_map"),
+        Refusal::Field { fault, .. } => match fault {
+            Fault::TooLow => (StatusCode::CONFLICT, "too_low"),
+            Fault::TooHigh => (StatusCode::CONFLICT, "too_high"),
+            Fault::NoObject | Fault::NoCounter | Fault::NoSet | Fault::NoMap => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "wrong_type")
+            }
+            Fault::Overflow => (StatusCode::UNPROCESSABLE_ENTITY, "overflow"),
+            Fault::TooManyItems => (StatusCode::UNPROCESSABLE_ENTITY, "too_many_items"),
+            Fault::TooLarge | Fault::TooDeep => (StatusCode::UNPROCESSABLE_ENTITY, "record_too_large"),
+        },
     };
     Problem::new(status, code, detail)
 }

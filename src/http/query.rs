@@ -63,6 +63,18 @@ impl Query {
             .map_err(|_invalid| Problem::bad_request("bad_parameter", format!("`{name}` is not UTF-8")))
     }
 
+    /// A parameter that is `true` or `false`; false where it is missing.
+    ///
+    /// # Errors
+    /// A 400 for anything else.
+    pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
+        match self.text(name)? {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(_) => Err(Problem::bad_request("bad_parameter", format!("`{name}` is true or false"))),
+        }
+    }
+
     /// A parameter's number.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use crate::control::Control;
 use crate::documents::DocumentService;
+use crate::indexes::Indexes;
 use crate::kv::backup::Backups;
 use crate::presence::Presence;
 use crate::sinks::SinkService;
@@ -25,6 +26,7 @@ pub fn keep_all(node: &Node) {
     kept("updates", node, Node::keep_updates);
     kept("tasks", node.tasks(), TaskService::run);
     kept("documents", node.documents(), DocumentService::run);
+    kept("indexes", node.indexes(), Indexes::run);
     kept("presence", node.presence(), Presence::run);
     kept("sinks", node.sinks(), SinkService::run);
     kept("site", node.site(), SiteService::run);

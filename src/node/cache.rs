@@ -132,9 +132,14 @@ impl Cache {
         let reads = question.sources.iter().map(|(bucket, key)| async move {
             let place = self.place(bucket, &Key::new(key.clone())?).await?;
             let object = self.keys.read_place(&place, None).await?;
-            Ok::<_, NodeError>((place, object))
+            let mut parts = vec![(place.clone(), object)];
+            if let Some((_, strong)) = self.control.state().strong_fields(place.bucket()) {
+                let place = IndexKey::new(strong.id, &Key::new(key.clone())?);
+                parts.push((place.clone(), self.keys.read_place(&place, None).await?));
+            }
+            Ok::<_, NodeError>(parts)
         });
-        let sources = try_join_all(reads).await?;
+        let sources = try_join_all(reads).await?.concat();
         Ok(State::of(sources.iter().map(|(place, object)| (place, object.as_deref())), time::wall_ms()))
     }
 

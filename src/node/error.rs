@@ -9,6 +9,7 @@ use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::Refused;
 use ringfort_proto::kv::causal::token::BadContext;
 use ringfort_proto::kv::key::KeyError;
+use ringfort_proto::kv::map::patch::Fault;
 use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
@@ -43,6 +44,14 @@ pub enum NodeError {
     OutOfRange { field: &'static str, reason: String },
     #[error("{0}; nothing was changed")]
     Refused(#[from] Refusal),
+    /// A patch cannot be read, or does not suit its bucket.
+    #[error("{0}; nothing was changed")]
+    BadPatch(String),
+    /// One field of a patch does not fit the record.
+    #[error("{named}: {fault}; nothing was changed")]
+    Field { named: String, fault: Fault },
+    #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
+    IndexBuilding(String),
     /// What is stored for this key is damaged; it is not served and not replaced.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt {

@@ -40,6 +40,7 @@ mod entries;
 pub mod export;
 pub mod import;
 pub mod list;
+mod maps;
 pub(crate) mod mint;
 pub(crate) mod replica;
 pub mod requests;

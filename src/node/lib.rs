@@ -38,6 +38,7 @@ use crate::diagnostics::timeline::Timeline;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
 use crate::documents::DocumentService;
+use crate::indexes::Indexes;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
@@ -72,6 +73,7 @@ pub mod diagnostics;
 pub mod disk;
 pub mod documents;
 pub mod error;
+pub mod indexes;
 pub mod kv;
 pub mod open;
 pub mod presence;
@@ -110,6 +112,7 @@ struct Inner {
     permits: Arc<Permits>,
     keys: Keys,
     imports: Imports,
+    indexes: Arc<Indexes>,
     sources: Arc<Sources>,
     site: Arc<SiteService>,
     sinks: Arc<SinkService>,
@@ -229,6 +232,11 @@ impl Node {
     #[must_use]
     pub fn imports(&self) -> &Imports {
         &self.0.imports
+    }
+
+    #[must_use]
+    pub fn indexes(&self) -> &Arc<Indexes> {
+        &self.0.indexes
     }
 
     #[must_use]

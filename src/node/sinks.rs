@@ -10,6 +10,7 @@ mod keeper;
 mod orders;
 mod pull;
 mod push;
+mod records;
 pub mod saved;
 pub mod view;
 

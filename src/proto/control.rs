@@ -47,6 +47,7 @@ pub mod recovery;
 mod registers;
 pub mod rejection;
 pub mod restore;
+pub mod schemas;
 pub mod secret;
 mod sinks;
 mod site;
@@ -302,6 +303,7 @@ pub enum Command {
         register: String,
         floor: u64,
     },
+    Schema(schemas::SchemaCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -493,6 +495,7 @@ impl State {
             Command::Site(command) => self.apply_to_site(command),
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
+            Command::Schema(command) => self.apply_to_schemas(command),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
             Command::Ordered { by, what, command } => self.order(by, what, *command),

@@ -14,6 +14,7 @@ use crate::cluster::exchange::Root;
 use crate::cluster::merkle::Leaves;
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
+use crate::kv::index::{IndexRequest, IndexResponse};
 use crate::kv::key::IndexKey;
 use crate::kv::object::apply::Refusal;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
@@ -262,6 +263,8 @@ pub enum Request {
         place: WireKey,
         request: Box<operation::Request>,
     },
+    /// Its epoch is that of [`Request::Rows`]. Needs format level 1.
+    Index(Box<IndexRequest>),
 }
 
 /// A question.
@@ -365,6 +368,7 @@ pub enum Response {
     /// In the order of [`Request::Votes`].
     Votes(Vec<Answer>),
     Decided(Box<Decided>),
+    Index(Box<IndexResponse>),
 }
 
 /// An answer.
@@ -533,6 +537,7 @@ impl RequestFrame {
             | Request::Sink(_)
             | Request::Votes(_)
             | Request::HandOver { .. }
+            | Request::Index(_)
             | Request::Merges(_) => None,
         }
     }

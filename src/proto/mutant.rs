@@ -70,6 +70,14 @@ pub enum Mutant {
     UnsyncedPromise,
     /// A request is applied again although an earlier proposal of it may have taken effect.
     RetryBlindly,
+    /// The merge of two records keeps an item that one side has removed.
+    MergeRevivesAnItem,
+    /// An add that is concurrent with a removal brings the whole removed total back.
+    ForgetARemovedTotal,
+    /// A write to a record goes to a second owner while the first may have it.
+    ForwardTwice,
+    /// A strong field ignores `least`.
+    IgnoreABound,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -30,6 +30,7 @@ use ringfort_proto::kv::object::{Object, Stamp, merge};
 use ringfort_proto::log::entry::{self, Slot};
 
 pub mod feeds;
+pub mod fields;
 pub mod files;
 pub mod follow;
 pub mod logs;
@@ -210,6 +211,7 @@ struct Shared<I> {
     damage: Damage,
     feeds: feeds::Feeds,
     log_events: logs::LogEvents,
+    fields: Arc<fields::Fields>,
     /// Something that the actor minted was refused by the journal and is here no more, though another node may have been
     /// told of it: what the actor mints next would claim to have seen it.
     burnt: AtomicBool,
@@ -282,12 +284,13 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Bytes of the index on disk.
     #[must_use]
     pub fn index_bytes(&self) -> u64 {
-        self.shared.index.bytes()
+        self.shared.index.bytes() + self.shared.fields.bytes()
     }
 
     /// Tells the index whether free space is below the reserve.
     pub fn set_short_of_space(&self, is_short: bool) {
         self.shared.index.set_short_of_space(is_short);
+        self.shared.fields.set_short_of_space(is_short);
     }
 
     /// What is durable at a place.

@@ -6,6 +6,7 @@ mod cluster;
 mod cors;
 mod documents;
 mod driver;
+mod fields;
 mod first;
 mod house;
 mod inspect;

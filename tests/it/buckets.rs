@@ -56,7 +56,6 @@ async fn a_bucket_is_made_changed_and_refused_as_the_surface_says() {
         (json!({ "kind": "other" }), "out_of_range"),
         (json!({ "kind": "counter" }), "kind_comes_later"),
         (json!({ "kind": "set" }), "kind_comes_later"),
-        (json!({ "kind": "map" }), "kind_comes_later"),
         (json!({ "kind": "flag" }), "kind_comes_later"),
     ];
     for (document, code) in bad {

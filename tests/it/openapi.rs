@@ -87,6 +87,7 @@ async fn answers_are_what_the_document_says() {
         ("PUT", "/v1/buckets/airports", json!({ "kind": "lww", "ttl": "30d" })),
         ("PUT", "/v1/kv/airports/EDDF", json!({ "iata": "FRA" })),
         ("PUT", "/v1/kv/airports/%FF", json!(1)),
+        ("PUT", "/v1/buckets/airports/indexes/iata", json!({ "field": "/iata" })),
         ("PUT", "/v1/tasks/airports", json!({ "cron": "@yearly" })),
         ("POST", "/v1/tasks/airports/run", json!({})),
         ("POST", "/v1/tasks/airports/take?as=1.10000.worker&wait=9s", json!({})),
@@ -122,7 +123,10 @@ async fn answers_are_what_the_document_says() {
         let path =
             path.replace("/register/airports", "/register/devices").replace("airports/refused", "devices/refused");
         let path = path.replace("/ids", &format!("/ids?hour={}", &parked[..13]));
-        let path = path.replace("{id}", "1");
+        let path = path
+            .replace("{id}", "1")
+            .replace("{index}", "iata")
+            .replace("/v1/kv/airports", "/v1/kv/airports?values=true");
         let reply = call(&owner, "GET", &path, &[], "").await;
         assert_eq!(reply.status, 200, "{path}: {reply:?}");
         assert_eq!(differences(&document, schema, &reply.json(), &path), Vec::<String>::new());

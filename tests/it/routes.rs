@@ -281,11 +281,11 @@ impl House {
     async fn disguised(&mut self, row: Row) {
         let (path, method, admin) = (row.path(), row.route.method, self.keys.admin_token.clone());
         for header in ["x-http-method-override", "x-http-method", "x-method-override"] {
-            let got = self.ask("PATCH", &path, &[admin.clone(), line(header, method)], "").await;
+            let got = self.ask("LINK", &path, &[admin.clone(), line(header, method)], "").await;
             self.check("a method override in a header", row, &got, 405);
         }
         let admin = std::slice::from_ref(&admin);
-        let got = self.ask("PATCH", &format!("{path}?_method={method}"), admin, "").await;
+        let got = self.ask("LINK", &format!("{path}?_method={method}"), admin, "").await;
         self.check("a method override in the query", row, &got, 405);
         for unknown in ["BREW", "TRACE", "OPTIONS", "get"] {
             let got = self.ask(unknown, &path, admin, "").await;
@@ -446,6 +446,9 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/data/{bucket}/new", "PUT", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/key", "PUT", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/keep", "PUT", "/v1/kv/{bucket}/{*key}"),
+    ("/data/{bucket}/fields", "PATCH", "/v1/kv/{bucket}/{*key}"),
+    ("/data/{bucket}/indexes", "PUT", "/v1/buckets/{name}/indexes/{index}"),
+    ("/data/{bucket}/indexes/remove", "DELETE", "/v1/buckets/{name}/indexes/{index}"),
     ("/data/{bucket}/delete", "DELETE", "/v1/kv/{bucket}/{*key}"),
     ("/data/{bucket}/restore", "POST", "/v1/register/{bucket}/{id}/restore"),
     ("/data/{bucket}/free", "POST", "/v1/register/{bucket}/{id}/free"),

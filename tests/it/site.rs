@@ -16,6 +16,7 @@ use crate::tasks::{ask, get, three_vote};
 
 mod line;
 mod linking;
+mod maps;
 
 /// A bucket of each kind.
 const BUCKETS: [&str; 2] = ["lww", "siblings"];

@@ -35,7 +35,12 @@ pub struct Campaign {
     pub cached: u64,
     /// Entries that receivers got.
     pub delivered: u64,
+    /// Writes to records that were read beside a removal which had not seen them.
+    pub outlived_a_removal: u64,
+    /// Payments that the bound of a strong field refused.
+    pub refused_payments: u64,
     is_strong: bool,
+    has_maps: bool,
 }
 
 impl Campaign {
@@ -65,7 +70,7 @@ impl Campaign {
 
     /// Runs of one plan, from its seed on.
     pub fn like(plan: &Plan, count: u64) -> Self {
-        let (mut campaign, from) = (Self { is_strong: plan.strong, ..Self::default() }, plan.seed);
+        let (mut campaign, from) = (Self { is_strong: plan.strong, has_maps: plan.maps, ..Self::default() }, plan.seed);
         let began = processor_time();
         let seeds = from..from + count + count * REJECTED_PERCENT_MAX / 100 + 5;
         for seed in seeds {
@@ -79,6 +84,8 @@ impl Campaign {
             campaign.announced += report.announced;
             campaign.cached += report.cached;
             campaign.delivered += report.delivered;
+            campaign.outlived_a_removal += report.outlived_a_removal;
+            campaign.refused_payments += report.refused_payments;
             if report.violation.is_some() {
                 let traced = run(&Plan { seed, traced: true, ..plan.clone() });
                 assert_eq!(traced.fingerprint, report.fingerprint, "seed {seed}: the same seed gave another run");
@@ -124,9 +131,17 @@ impl Campaign {
         if self.delivered > 0 {
             text += &format!("; {} log entries delivered", self.delivered);
         }
+        if self.has_maps {
+            text += &format!(
+                "; {} writes read beside a removal, {} payments refused",
+                self.outlived_a_removal, self.refused_payments
+            );
+        }
         if let Some((seed, report)) = &self.violation {
             let watched = if self.is_strong {
                 " --strong"
+            } else if self.has_maps {
+                " --maps"
             } else if self.announced > 0 {
                 " --watched"
             } else if self.delivered > 0 {
@@ -182,6 +197,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain([Mutant::AnnounceBeforeItIsSettled])
         .chain(LOG_MUTANTS)
         .chain(STRONG_MUTANTS)
+        .chain(MAP_MUTANTS)
         .find(|mutant| format!("{mutant:?}") == name)
 }
 
@@ -195,6 +211,7 @@ pub fn promise_named(name: &str) -> Option<Promise> {
     use Promise::*;
     [Durable, Kept, Gone, Once, Failed, Dot, Well, Answered, Announced, Fresh, Delivered, Balance, Linearizable]
         .into_iter()
+        .chain([Merged, Bounded])
         .find(|promise| format!("{promise:?}") == name)
 }
 
@@ -237,3 +254,7 @@ pub const STRONG_MUTANTS: [Mutant; 8] = [
     Mutant::UnsyncedPromise,
     Mutant::RetryBlindly,
 ];
+
+/// Those that only a world with maps can catch.
+pub const MAP_MUTANTS: [Mutant; 4] =
+    [Mutant::MergeRevivesAnItem, Mutant::ForgetARemovedTotal, Mutant::ForwardTwice, Mutant::IgnoreABound];

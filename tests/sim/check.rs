@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::queue::Us;
+use crate::records::Records;
 use crate::words;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
@@ -49,6 +50,10 @@ pub enum Promise {
     Balance,
     /// What devices saw of a strong key has one order.
     Linearizable,
+    /// A record shows what its operations give.
+    Merged,
+    /// A strong field is within its bound, and is the sum of its payments.
+    Bounded,
 }
 
 /// A promise that was broken, and how, in words.
@@ -111,6 +116,7 @@ pub struct Reference {
     memory: Us,
     /// Answers checked so far.
     pub checked: u64,
+    pub records: Records,
 }
 
 impl Reference {
@@ -126,7 +132,7 @@ impl Reference {
             values: Vec::new(),
             stay: BTreeSet::new(),
         };
-        Self { keys: kinds.iter().map(key).collect(), memory, checked: 0 }
+        Self { keys: kinds.iter().map(key).collect(), memory, checked: 0, records: Records::default() }
     }
 
     /// A client sends a write, or sends it again.
@@ -238,11 +244,12 @@ impl Reference {
 
     /// A tombstone goes: nothing may live in it.
     pub fn purged(&mut self, place: usize, tombstone: &Object) -> Result<(), Violation> {
-        let is_dead = |sibling: &Sibling| matches!(sibling.content, Content::Tombstone);
+        let is_dead = |sibling: &Sibling| sibling.live(0).is_none();
         if !tombstone.siblings.iter().all(is_dead) {
             let text = format!("what went as a tombstone is none: {}", words::object(Some(tombstone)));
             return Err(Violation(Promise::Kept, text));
         }
+        self.records.purged(place, tombstone);
         let key = &mut self.keys[place];
         let covers = |op: &&OpId| {
             !key.writes[*op].delete && key.writes[*op].dots.iter().any(|dot| tombstone.context.covers(*dot))
@@ -285,6 +292,10 @@ impl Reference {
             ));
         }
         key.has_a_value(began, found)?;
+        if key.kind == Kind::Map {
+            key.floor.merge(&found.context);
+            return self.records.check(place, Some(found));
+        }
         let mut seen = BTreeSet::new();
         for sibling in &found.siblings {
             let Some(op) = key.by_dot.get(&sibling.dot) else {

@@ -1,6 +1,7 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --duels] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --duels] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
-//! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`.
+//! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
+//! `--maps` has records and a strong field.
 
 use std::process::ExitCode;
 
@@ -9,31 +10,20 @@ use ringfort_sim::{Campaign, Plan, fault_named, mutant_named, promise_named};
 fn main() -> ExitCode {
     let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
     let (mut faults, mut looks_for, mut calm, mut watched) = (Vec::new(), None, false, false);
-    let (mut sinks, mut strong, mut duels) = (false, false, false);
+    let (mut sinks, mut strong, mut maps, mut duels) = (false, false, false, false);
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
-        if argument == "--trace" {
-            traced = true;
-            continue;
-        }
-        if argument == "--watched" {
-            watched = true;
-            continue;
-        }
-        if argument == "--sinks" {
-            sinks = true;
-            continue;
-        }
-        if argument == "--strong" {
-            strong = true;
-            continue;
-        }
-        if argument == "--duels" {
-            duels = true;
-            continue;
-        }
-        if argument == "--calm" {
-            calm = true;
+        let flags = [
+            ("--trace", &mut traced),
+            ("--watched", &mut watched),
+            ("--sinks", &mut sinks),
+            ("--strong", &mut strong),
+            ("--maps", &mut maps),
+            ("--duels", &mut duels),
+            ("--calm", &mut calm),
+        ];
+        if let Some((_, flag)) = flags.into_iter().find(|(name, _)| *name == argument) {
+            *flag = true;
             continue;
         }
         let value = arguments.next().unwrap_or_default();
@@ -49,7 +39,7 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --duels, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --duels, --trace"
             );
             return ExitCode::from(64);
         }
@@ -66,13 +56,13 @@ fn main() -> ExitCode {
     }
     let faults = (calm || !faults.is_empty()).then_some(faults);
     if let Some(seed) = seed {
-        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong });
+        let report = ringfort_sim::run(&Plan { seed, faults, traced, mutant, looks_for, watched, sinks, strong, maps });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
     let campaign =
-        Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong }, count);
+        Campaign::like(&Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps }, count);
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

@@ -1,6 +1,7 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
+use ringfort_sim::MAP_MUTANTS;
 use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
@@ -99,6 +100,10 @@ fn every_mutant_is_caught() {
         | Mutant::RefillWithoutPromise
         | Mutant::UnsyncedPromise
         | Mutant::RetryBlindly
+        | Mutant::MergeRevivesAnItem
+        | Mutant::ForgetARemovedTotal
+        | Mutant::ForwardTwice
+        | Mutant::IgnoreABound
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {
@@ -240,4 +245,25 @@ fn every_mutant_of_strong_keys_is_caught() {
 fn a_late_answer_leaves_no_copy_on_a_former_owner() {
     let report = run(&Plan { seed: 2220, sinks: true, ..Plan::default() });
     assert!(report.violation.is_none(), "{}", report.in_words());
+}
+
+#[test]
+fn records_show_what_their_operations_give_and_a_strong_field_keeps_its_bound() {
+    let campaign = Campaign::like(&Plan { maps: true, ..Plan::default() }, 25);
+    assert!(campaign.violation.is_none() && campaign.accepted == 25, "{}", campaign.in_words());
+    assert!(
+        campaign.outlived_a_removal > 100 && campaign.refused_payments > 100 && campaign.purged > 0,
+        "{}",
+        campaign.in_words()
+    );
+}
+
+#[test]
+fn every_mutant_of_maps_is_caught() {
+    for (mutant, promise) in
+        MAP_MUTANTS.into_iter().zip([Promise::Merged, Promise::Merged, Promise::Once, Promise::Bounded])
+    {
+        let plan = Plan { maps: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
+        assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+    }
 }

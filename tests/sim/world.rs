@@ -64,6 +64,8 @@ pub struct Plan {
     pub sinks: bool,
     /// Whether the buckets are strong. Such a world also loses disks.
     pub strong: bool,
+    /// Whether two buckets are maps, and the third holds a strong field.
+    pub maps: bool,
 }
 
 /// How a run ended.
@@ -99,6 +101,10 @@ pub struct Report {
     pub cached: u64,
     /// Entries that receivers hold at the end.
     pub delivered: u64,
+    /// Writes to records that were read beside a removal which had not seen them.
+    pub outlived_a_removal: u64,
+    /// Payments that the bound of a strong field refused.
+    pub refused_payments: u64,
     /// The last lines, where the run was traced.
     pub trace: Vec<String>,
 }
@@ -122,12 +128,15 @@ pub struct World {
     first_machines: usize,
     has_sinks: bool,
     is_strong: bool,
+    has_maps: bool,
+    balances: balances::Balances,
     /// What each device asks of a strong key now.
     wishes: BTreeMap<usize, strong::Wish>,
     /// The version of each strong key that a device saw last.
     last_seen: BTreeMap<usize, Option<(OpId, Dot)>>,
 }
 
+mod balances;
 mod caches;
 mod devices;
 mod rest;
@@ -164,6 +173,8 @@ pub fn run(plan: &Plan) -> Report {
         repaired: world.io.repaired,
         announced: world.io.announced,
         cached: world.io.cached,
+        outlived_a_removal: world.io.reference.records.outlived_a_removal,
+        refused_payments: world.balances.refused,
         delivered: world.io.changes.receivers.values().map(|receiver| receiver.table.len() as u64).sum(),
         trace: world.io.take_trace(),
     }
@@ -173,6 +184,12 @@ pub fn run(plan: &Plan) -> Report {
 fn buckets() -> Vec<Bucket> {
     let bucket = |kind, n, r, w| Bucket { kind, numbers: Numbers { n, r, w }.into() };
     vec![bucket(Kind::Siblings, 3, 2, 2), bucket(Kind::Lww, 3, 2, 2), bucket(Kind::Siblings, 5, 3, 3)]
+}
+
+/// The second one takes writes in any minority.
+fn map_buckets() -> Vec<Bucket> {
+    let bucket = |kind, r, w| Bucket { kind, numbers: Numbers { n: 3, r, w }.into() };
+    vec![bucket(Kind::Map, 2, 2), bucket(Kind::Map, 3, 1), bucket(Kind::Strong, 2, 2)]
 }
 
 impl World {
@@ -188,7 +205,7 @@ impl World {
         let faults = plan.faults.as_deref().map_or_else(|| draw(&mut rng), Faults::only);
         let moves = faults.enabled().contains(&Fault::Layout);
         let hosts = if moves { 6 } else { *rng.pick(&[3, 3, 5]) };
-        let mut buckets = buckets();
+        let mut buckets = if plan.maps { map_buckets() } else { buckets() };
         buckets.iter_mut().filter(|_| plan.strong).for_each(|bucket| bucket.kind = Kind::Strong);
         let (partition_of, bucket_of) = keys(buckets.len());
         let kinds: Vec<_> = bucket_of.iter().map(|bucket| buckets[*bucket].kind).collect();
@@ -200,7 +217,8 @@ impl World {
         let log = Log::new(View::first(&[node_of(0)], buckets));
         let net = Net::new(faults.weather());
         let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(places))).collect();
-        let (clients, pause) = if faults.enabled().is_empty() { CROWD } else { (CLIENTS, PAUSE) };
+        let (clients, pause) =
+            if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
         let last_reads = vec![false; bucket_of.len()];
         let tombstones = rng.chance(500_000) && !plan.sinks;
@@ -226,6 +244,8 @@ impl World {
             first_machines,
             has_sinks: plan.sinks,
             is_strong: plan.strong,
+            has_maps: plan.maps,
+            balances: balances::Balances::default(),
             wishes: BTreeMap::new(),
             last_seen: BTreeMap::new(),
         }
@@ -237,7 +257,7 @@ impl World {
     }
 
     fn begin(&mut self) {
-        if self.is_strong {
+        if self.is_strong || self.has_maps {
             self.begin_strong();
         }
         for node in &mut self.nodes {
@@ -435,7 +455,7 @@ impl World {
             Fault::Pause => self.pause(host),
             Fault::Clock => {
                 self.nodes[host].clock_ms = self.io.rng.below(7_200_000) as i64 - 3_600_000;
-                if self.is_strong {
+                if self.is_strong || self.has_maps {
                     self.io.faults.hit(Fault::Clock);
                 }
             }
@@ -541,7 +561,7 @@ impl World {
         let bucket = self.io.rng.below(self.io.log.last().buckets.len() as u64) as usize;
         let choices = [(1, 1, 1), (3, 2, 2), (3, 3, 1), (5, 3, 3), (5, 4, 2), (2, 2, 1), (4, 3, 2)];
         let (n, r, w) = *self.io.rng.pick(&choices);
-        let (r, w) = if self.is_strong { (n / 2 + 1, n / 2 + 1) } else { (r, w) };
+        let (r, w) = if self.io.log.last().buckets[bucket].kind.is_strong() { (n / 2 + 1, n / 2 + 1) } else { (r, w) };
         if self.io.log.last().buckets[bucket].kind == Kind::Lww && 2 * w <= n {
             // Two writes may have no owner in common: then the clocks alone decide, and nothing is promised.
             return;

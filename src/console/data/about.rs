@@ -38,6 +38,7 @@ struct About {
     promise: Promise,
     /// The header of its last CSV import.
     columns: Vec<String>,
+    strong_fields: Vec<String>,
     said: PageNotes,
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
@@ -68,6 +69,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         life: promise::life(definition.ttl_ms),
         promise: promise::of(definition),
         columns: view.columns.clone(),
+        strong_fields: node.state().schema(view.id).strong.iter().cloned().collect(),
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: definition.kind != Kind::Register,

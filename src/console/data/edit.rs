@@ -213,7 +213,7 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 fn ask_again(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, editor: Editor) -> Answer {
     let page = Page::new(node, visit, Section::Data, "New key");
     let bucket_url = data::bucket_url(bucket);
-    let takes_ttl = !node.control().bucket_here(bucket)?.definition.kind.is_strong();
+    let takes_ttl = data::takes_ttl(node, bucket)?;
     page::render_as(status, &NewKey { page, bucket: bucket.to_owned(), bucket_url, editor: Some(editor), takes_ttl })
 }
 
@@ -351,6 +351,16 @@ async fn write(
     match store(node, visit, &subject, change, &editor.base).await {
         Ok(()) => Ok(subject.seen("saved")),
         Err(error) if is_conflict(&error) => conflict(node, visit, parts, &subject, Some(editor)).await,
+        Err(unfit @ (NodeError::BadPatch(_) | NodeError::Refused(Refusal::Field { .. }))) => {
+            let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+            let editor = Editor { wrong: Some(show::sentence(&unfit.to_string())), ..editor };
+            value::draw(
+                node,
+                StatusCode::UNPROCESSABLE_ENTITY,
+                subject.asked(node, visit, parts, None, Some(editor)),
+                value.as_ref(),
+            )
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -416,7 +426,7 @@ mod tests {
         let action = |form: &str| Editor::typed(&Form::parse(form).unwrap(), String::new(), String::new()).action();
         let stored = |form: &str| match action(form).unwrap().0 {
             Action::Put { body, .. } => body.0,
-            Action::Delete => unreachable!(),
+            Action::Delete | Action::Patch(_) => unreachable!(),
         };
         assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain"), "a\nb");
         assert_eq!(stored("value=a%0D%0Ab&content_type=text/plain&lines=crlf"), "a\r\nb");
@@ -426,7 +436,7 @@ mod tests {
         assert_eq!(action("value=1&ttl=5s").unwrap().1, Some(5000));
         let stored_as = |form: &str| match action(form).unwrap().0 {
             Action::Put { content_type, .. } => content_type,
-            Action::Delete => unreachable!(),
+            Action::Delete | Action::Patch(_) => unreachable!(),
         };
         assert_eq!(stored_as("value=%7B%7D&infers=yes"), "application/json");
         assert_eq!(stored_as("value=hello&infers=yes"), "text/plain; charset=utf-8");

@@ -1,11 +1,16 @@
 //! `/data/{bucket}`: its keys under a prefix, a page at a time. Forward and back go by key, so that a page costs the
 //! same wherever it is.
 
+use std::sync::Arc;
+
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use serde_json::{Map, Value};
+use ringfort_http::problem::Problem;
+use ringfort_node::kv::list::Found;
+use ringfort_proto::kv::{bucket::Kind, index::Type, object::Object, pointer};
 
+use crate::data::find::{self, Column, Filter, Method};
 use crate::data::register;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
@@ -38,8 +43,12 @@ struct Keys {
     prefix: String,
     /// As seen; empty for none.
     prefix_shown: String,
-    /// Those of the bucket's tables that are shown.
-    columns: Vec<String>,
+    /// Those that are shown.
+    columns: Vec<Column>,
+    /// Those that can be searched, and the pointer of the chosen one.
+    choices: Vec<Column>,
+    column: String,
+    search: Option<Search>,
     rows: Vec<Row>,
     /// Keys and bytes of the whole bucket, as of a few seconds ago.
     size: BucketSize,
@@ -48,6 +57,17 @@ struct Keys {
     /// Devices have no token yet, and whoever looks may make one.
     needs_token: bool,
     done: &'static str,
+}
+
+/// How a filter has found its rows.
+struct Search {
+    method: Method,
+    /// No key begins with the text, so the values were searched.
+    is_fallback: bool,
+    /// The last key that an unfinished scan has read.
+    reached: Option<String>,
+    /// A column that has the text and no index.
+    offer: Option<Column>,
 }
 
 struct Row {
@@ -69,11 +89,13 @@ const ROW_BYTES: usize = 220;
 /// Bytes of a cell beside its text.
 const CELL_BYTES: usize = 40;
 
-const PARAMETERS: [&str; 4] = ["prefix", "after", "before", "done"];
+const PARAMETERS: [&str; 6] = ["prefix", "after", "before", "done", "column", "scan"];
 
 /// `GET /data/{bucket}/changes`, with the parameters of the page that follows them.
 pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let prefix = Query::parse(&uri, &PARAMETERS)?.bytes("prefix").unwrap_or_default().to_vec();
+    let query = Query::parse(&uri, &PARAMETERS)?;
+    let is_filtered = query.bytes("column").is_some_and(|column| !column.is_empty());
+    let prefix = query.bytes("prefix").filter(|_| !is_filtered).unwrap_or_default().to_vec();
     let subscription = node.watches().subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None).await?;
     Ok(change_stream::answer(node, visit.caller, change_stream::Keys { subscription, with_values: false })?)
 }
@@ -85,14 +107,31 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
     }
     let query = Query::parse(&uri, &PARAMETERS)?;
-    let Bucket { id, mut columns, .. } = node.control().bucket_view(&bucket).await?;
-    columns.truncate(COLUMNS_MAX);
-    let prefix = query.bytes("prefix").unwrap_or_default();
+    let Bucket { id, columns, definition, .. } = node.control().bucket_view(&bucket).await?;
+    let choices = find::columns(&node, &bucket).await?;
+    let (prefix, column) = (query.bytes("prefix").unwrap_or_default(), query.text("column")?.unwrap_or_default());
+    let shown = if columns.is_empty() && definition.kind != Kind::Map { 0 } else { COLUMNS_MAX };
+    let mut columns: Vec<Column> = choices.iter().take(shown).cloned().collect();
     let asked = KeysQuery { bucket: &bucket, prefix, columns: &columns };
-    let turned = turn(&node, asked, query.bytes("after"), query.bytes("before")).await?;
+    let mut turned = if column.is_empty() {
+        turn(&node, asked, query.bytes("after"), query.bytes("before")).await?
+    } else {
+        KeysPage::default()
+    };
+    let is_unknown = turned.rows.is_empty() && turned.before.is_none() && turned.after.is_none() && !prefix.is_empty();
+    let mut search = None;
+    if let Some(text) = std::str::from_utf8(prefix).ok().filter(|_| is_unknown || !column.is_empty()) {
+        let found;
+        (turned, columns, found) = Box::pin(filtered(&node, &bucket, &query, text.trim(), &choices)).await?;
+        search = Some(found);
+    }
     let size = node.activity(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
     let url = data::bucket_url(&bucket);
-    let here = format!("{url}?prefix={}", data::escape(prefix));
+    let how = search.as_ref().map_or_else(String::new, |search| {
+        let column = data::escape(if column.is_empty() { find::ANY } else { column }.as_bytes());
+        format!("&column={column}&scan={}", matches!(search.method, Method::Scan(_)))
+    });
+    let here = format!("{url}?prefix={}{how}", data::escape(prefix));
     let there = |way: &str, key: Option<Vec<u8>>| key.map(|key| format!("{here}&{way}={}", data::escape(&key)));
     let template = Keys {
         page: Page::new(&node, &visit, Section::Data, bucket.clone()),
@@ -109,13 +148,58 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         },
         needs_token: visit.caller.may(Need::Admin) && node.tokens().is_empty(),
         columns,
+        choices,
+        column: column.to_owned(),
+        search,
         bucket,
         url,
     };
     page::render(&template)
 }
 
+/// The rows whose column has a text, with the columns to show.
+async fn filtered(
+    node: &Node,
+    bucket: &str,
+    query: &Query,
+    text: &str,
+    choices: &[Column],
+) -> Result<(KeysPage, Vec<Column>, Search), Problem> {
+    let column = query.text("column")?.unwrap_or_default();
+    let path = Some(column).filter(|column| !["", find::ANY].contains(column)).map(pointer::of_field).transpose();
+    let path = path.map_err(|why| Problem::bad_request("bad_parameter", why))?;
+    let filter = Filter { bucket, path, text, after: query.bytes("after"), scans: query.flag("scan")? };
+    let mut limit = PAGE_ROWS_MAX;
+    loop {
+        let (Found { rows: hits, next, .. }, method) = filter.find(node, limit).await?;
+        let first = hits.first().and_then(|(_, object)| object.as_deref());
+        let has_text = |column: &&Column| first.is_some_and(|first| find::contains(first, &column.path, text));
+        let matched = filter.path.as_deref().map(Column::of).or_else(|| choices.iter().find(has_text).cloned());
+        let mut columns: Vec<Column> = choices.iter().take(COLUMNS_MAX).cloned().collect();
+        if let Some(matched) = matched.clone().filter(|matched| !columns.contains(matched)) {
+            columns.truncate(COLUMNS_MAX - 1);
+            columns.push(matched);
+        }
+        let (count, now_ms) = (hits.len(), time::wall_ms());
+        let value = |object: Option<Arc<Object>>| Some(object?.live(now_ms).next()?.live(now_ms)?.1.clone());
+        let (mut keys, values): (Vec<_>, Vec<_>) =
+            hits.into_iter().map(|(listed, object)| (listed, value(object))).unzip();
+        let (rows, _) = rows(KeysQuery { bucket, prefix: &[], columns: &columns }, &mut keys, &values);
+        if rows.len() < count {
+            // Only the search knows where a shorter page ends.
+            limit = rows.len();
+            continue;
+        }
+        let has_index = |column: &Column| Filter { path: Some(column.path.clone()), ..filter }.index(node).is_some();
+        let reached = next.as_deref().filter(|_| matches!(method, Method::Scan(_))).map(data::shown_short);
+        let search =
+            Search { method, is_fallback: column.is_empty(), reached, offer: matched.filter(|it| !has_index(it)) };
+        return Ok((KeysPage { rows, before: None, after: next }, columns, search));
+    }
+}
+
 /// Keys in byte order, and where the pages on either side begin.
+#[derive(Default)]
 struct KeysPage {
     rows: Vec<Row>,
     before: Option<Vec<u8>>,
@@ -127,7 +211,7 @@ struct KeysPage {
 struct KeysQuery<'a> {
     bucket: &'a str,
     prefix: &'a [u8],
-    columns: &'a [String],
+    columns: &'a [Column],
 }
 
 impl KeysQuery<'_> {
@@ -198,18 +282,18 @@ fn rows(asked: KeysQuery<'_>, keys: &mut Vec<Listed>, values: &[Option<Blob>]) -
 }
 
 /// What a value has in these columns.
-fn cells(columns: &[String], value: Option<&Blob>) -> Vec<String> {
-    let members =
-        value.and_then(|value| serde_json::from_slice::<Map<String, Value>>(&value.0).ok()).unwrap_or_default();
-    let cell = |column: &String| match members.get(column) {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => data::shown_within(text.as_bytes(), CELL_LETTERS_MAX),
-        Some(other) => data::shown_within(other.to_string().as_bytes(), CELL_LETTERS_MAX),
+fn cells(columns: &[Column], value: Option<&Blob>) -> Vec<String> {
+    let cell = |column: &Column| {
+        let json = value
+            .and_then(|value| pointer::find(&value.0, &column.path))
+            .filter(|json| *json != "null")
+            .unwrap_or_default();
+        data::shown_within(serde_json::from_str::<String>(json).as_deref().unwrap_or(json).as_bytes(), CELL_LETTERS_MAX)
     };
     columns.iter().map(cell).collect()
 }
 
 /// Signs of markup are five letters there.
-fn bytes_in_html(text: &str) -> usize {
+pub(super) fn bytes_in_html(text: &str) -> usize {
     text.bytes().map(|byte| if matches!(byte, b'<' | b'>' | b'&' | b'"' | b'\'') { 5 } else { 1 }).sum()
 }

@@ -45,7 +45,8 @@ pub fn of(definition: &Definition) -> Promise {
             }
             Kind::Lww => "If two devices write the same key at the same moment, the later one stays.",
             Kind::Strong => "If two devices write the same key at the same moment, the machines agree which is first. Compare-and-set holds across all machines.",
-            Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
+            Kind::Map => "If two devices write the same record at the same moment, its fields merge: counters add up, sets keep all that was put, and of plain values the later one stays.",
+Kind::Register => "Each id has one holder at a time, and only the holder can save its state. A save of an earlier holder is refused and kept for you to compare.",
         },
         split: kind.is_strong().then_some(
             "In a network split, only the side with most of a key's copies answers. The other side refuses reads and writes.",
@@ -81,17 +82,6 @@ pub fn life(ttl_ms: Option<u64>) -> Option<String> {
     ttl_ms.map(|ms| if ms < 1000 { format!("{ms} ms") } else { show::duration(ms / 1000) })
 }
 
-/// As in commands and documents.
-#[must_use]
-pub fn kind(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Siblings => "siblings",
-        Kind::Lww => "lww",
-        Kind::Strong => "strong",
-        Kind::Register => "register",
-    }
-}
-
 /// What becomes of two writers at once, in a word or two.
 #[must_use]
 pub fn kind_words(kind: Kind) -> &'static str {
@@ -100,6 +90,7 @@ pub fn kind_words(kind: Kind) -> &'static str {
         Kind::Lww => "the later one stays",
         Kind::Strong => "the machines agree which is first",
         Kind::Register => "only the holder writes",
+        Kind::Map => "their fields merge",
     }
 }
 

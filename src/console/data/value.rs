@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use ringfort_proto::kv::bucket::Kind;
 
 use crate::data::edit::Editor;
 use crate::data::preview::{Preview, View};
@@ -193,7 +194,8 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
     let body = data::body_bytes(bucket, key);
     let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
     let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
-    let look = Look { bucket, key, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
+    let is_map = node.control().bucket_here(bucket)?.definition.kind == Kind::Map;
+    let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
     let base = Base::of(value);
     let names = node.node_names();
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
@@ -203,13 +205,13 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
         page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
         bucket_url: data::bucket_url(bucket),
         key: data::shown(key.as_bytes()),
-        notice,
+        notice: notice.or_else(|| data::record::unavailable(value)),
         count: live.len(),
         values: shown.filter_map(|(number, one)| look.at(number, one)).collect(),
         others: look.others(from, room, live.len()),
         views: look.views(),
         editor,
-        takes_ttl: !node.control().bucket_here(bucket)?.definition.kind.is_strong(),
+        takes_ttl: data::takes_ttl(node, bucket)?,
         keep_url: data::key_url(bucket, "keep", key.as_bytes()),
         delete_url: data::key_url(bucket, "delete", key.as_bytes()),
         owners: place.owners.iter().map(name).collect::<Vec<_>>().join(", "),
@@ -236,6 +238,7 @@ fn edited_by(node: &Node, bucket: &str, key: &Key, live: &[&Sibling]) -> Option<
 struct Look<'a> {
     bucket: &'a str,
     key: &'a Key,
+    is_map: bool,
     view: View,
     bytes_max: usize,
     now_ms: u64,
@@ -283,7 +286,11 @@ impl Look<'_> {
             preview: preview::of(content_type, &body.0, self.view, self.bytes_max),
             picture_url: format!("{}&sibling={number}&as=picture", self.here("raw")),
             download_url: format!("{}&sibling={number}", self.here("raw")),
-            edit_url: format!("{}&edit={number}#edit", self.here("key")),
+            edit_url: if self.is_map {
+                self.here("fields")
+            } else {
+                format!("{}&edit={number}#edit", self.here("key"))
+            },
         })
     }
 }

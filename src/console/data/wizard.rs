@@ -1,9 +1,12 @@
 //! `/data/new`: makes a bucket by asking in plain words what its data needs, and says which compromise that is before
 //! anything is made.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
+use ringfort_proto::control::schemas;
 
 use crate::data::promise;
 use crate::data::promise::Promise;
@@ -27,8 +30,10 @@ struct Answers {
     loss: String,
     /// May a read be stale? `yes`, `no`.
     stale: String,
-    /// Who else writes the same key? `nobody`, `others`, or the kind `strong` or `register`.
+    /// Who else writes the same key? `nobody`, `others`, or the kind `map`, `strong` or `register`.
     writers: String,
+    /// The strong fields of a map, with commas.
+    strong: String,
     /// After how long it is gone; empty for never.
     ttl: String,
 }
@@ -50,6 +55,7 @@ struct Wizard {
     /// What is wrong with the name, and with the time to live.
     wrong_name: Option<String>,
     wrong_ttl: Option<String>,
+    wrong_strong: Option<String>,
     /// Why a file was not imported.
     wrong_import: Option<String>,
 }
@@ -65,6 +71,7 @@ impl Answers {
             loss: or("loss", "no"),
             stale: or("stale", "no"),
             writers: or("writers", "nobody"),
+            strong: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
         }
     }
@@ -74,8 +81,13 @@ impl Answers {
             "nobody" => Kind::Lww,
             "strong" => Kind::Strong,
             "register" => Kind::Register,
+            "map" => Kind::Map,
             _ => Kind::Siblings,
         }
+    }
+
+    fn strong_fields(&self) -> BTreeSet<String> {
+        self.strong.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
     }
 
     /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind by who else writes.
@@ -120,6 +132,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         w: Some(w),
         ttl_ms: Some(ttl_ms),
         class: Some(class),
+        strong_fields: Some(wizard.answers.strong_fields()),
     };
     node.control().put_bucket(&visit.caller, &wizard.answers.name, options).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
@@ -127,7 +140,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
 
 fn begin(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
     let page = Page::new(node, visit, Section::Data, "New bucket");
-    Wizard { page, answers, outcome: None, wrong_name: None, wrong_ttl: None, wrong_import: None }
+    Wizard { page, answers, outcome: None, wrong_name: None, wrong_ttl: None, wrong_strong: None, wrong_import: None }
 }
 
 /// The page again where its import was refused.
@@ -154,19 +167,22 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
         Ok(ttl_ms) => (ttl_ms, None),
         Err(wrong) => (None, Some(wrong)),
     };
-    let right = wrong_name.is_none() && wrong_ttl.is_none();
+    let wrong_strong =
+        schemas::why_not_strong(&answers.definition(ttl_ms), &answers.strong_fields()).map(|why| show::sentence(&why));
+    let right = wrong_name.is_none() && wrong_ttl.is_none() && wrong_strong.is_none();
     let outcome = right.then(|| outcome(&answers, ttl_ms));
-    Wizard { outcome, wrong_name, wrong_ttl, ..begin(node, visit, answers) }
+    Wizard { outcome, wrong_name, wrong_ttl, wrong_strong, ..begin(node, visit, answers) }
 }
 
 fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let definition = answers.definition(ttl_ms);
-    let (kind, class) = (promise::kind(definition.kind), promise::class(definition.class));
+    let (kind, class) = (definition.kind.name(), promise::class(definition.class));
     let Definition { n, r, w, .. } = definition;
     let ttl = if answers.ttl.is_empty() { String::new() } else { format!(" --ttl {}", answers.ttl) };
     let name = &answers.name;
     let quorums = if definition.kind.is_strong() { String::new() } else { format!(" --r {r} --w {w}") };
-    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}");
+    let fields: String = answers.strong_fields().iter().flat_map(|field| [" --field ", field, "=strong"]).collect();
+    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}{fields}");
     Outcome { promise: promise::of(&definition), definition, command }
 }
 

@@ -189,6 +189,7 @@ impl Node {
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
         found.extend(self.registers().finding(self.me()));
+        found.extend(self.indexes().finding(self.me()));
         // Read on another node's screen, "here" is nowhere.
         let (me, called) = (self.me(), self.called());
         for finding in found.iter_mut().filter(|finding| finding.key.subject == me) {

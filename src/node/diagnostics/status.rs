@@ -229,6 +229,7 @@ impl Node {
         gauges.extend(self.cache().gauges());
         gauges.extend(self.presence().gauges());
         gauges.extend(self.registers().gauges());
+        gauges.extend(self.indexes().gauges());
         gauges.extend(self.keys().strong().gauges());
         self.0.telemetry.prometheus(&gauges)
     }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::control::schemas::Schema;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -161,10 +163,7 @@ impl Backups {
                 }
                 let Ok(writer) = saved else { break };
                 let lines = keys.rows_of(bucket, Arc::clone(&place));
-                let definition = bucket.definition.clone();
-                let fence_floor = state.sections.fences.floors.get(&bucket.id).copied();
-                let head = BucketHead { name: name.clone(), definition, columns: bucket.columns.clone(), fence_floor };
-                saved = save(writer, Part::Bucket(head), lines, &to).await;
+                saved = save(writer, Part::Bucket(head_of(&state, name, bucket)), lines, &to).await;
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
@@ -183,6 +182,18 @@ impl Backups {
             let _gone = to.send(last).await;
         });
         Ok(pieces)
+    }
+}
+
+fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
+    let Schema { strong, indexes } = state.schema(bucket.id).clone();
+    BucketHead {
+        name: name.to_owned(),
+        definition: bucket.definition.clone(),
+        columns: bucket.columns.clone(),
+        fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
+        strong_fields: strong,
+        indexes,
     }
 }
 

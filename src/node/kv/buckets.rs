@@ -1,10 +1,13 @@
 //! Creates, changes, lists and removes buckets for the API and the console.
 
+use std::collections::BTreeSet;
+
 use crate::Node;
 use crate::access::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
 use ringfort_base::time;
+use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 
@@ -21,6 +24,8 @@ pub struct BucketOptions {
     /// Time to live in milliseconds, or none.
     pub ttl_ms: Option<Option<u64>>,
     pub class: Option<Class>,
+    /// Of a map bucket. They never change.
+    pub strong_fields: Option<BTreeSet<String>>,
 }
 
 impl Control {
@@ -38,7 +43,10 @@ impl Control {
         }
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
         let definition = with_options(known.unwrap_or_default(), &options);
-        let command = Command::PutBucket { name: name.to_owned(), definition };
+        let command = match options.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
+            Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
+            None => Command::PutBucket { name: name.to_owned(), definition },
+        };
         let applied = self.order(caller, command).await?;
         if applied == Applied::Made {
             tracing::info!(bucket = name, "bucket made");
@@ -61,8 +69,9 @@ impl Node {
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         match self.control().bucket_view(name).await {
             Ok(bucket) => {
+                let strong = self.state().strong_fields(bucket.id).map(|(_, strong)| strong.id);
                 self.control().order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
-                self.keys().purge(bucket.id);
+                strong.into_iter().chain([bucket.id]).for_each(|id| self.keys().purge(id));
             }
             // The restore has not created it yet.
             Err(NodeError::Restoring { .. }) => {}

@@ -16,14 +16,15 @@ use crate::kv::admission::Permit;
 use crate::kv::export::columns::Columns;
 use crate::kv::export::table::CsvStyle;
 use crate::kv::import::exported;
+use crate::kv::import::exported::Origin;
 use crate::kv::list::Range;
-use crate::kv::list::walk::{Ready, Walk};
+use crate::kv::list::joined::Joined;
+use crate::kv::list::walk::Ready;
 use crate::worker;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::limits::ROWS_MAX;
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, Sibling};
 use ringfort_proto::kv::rows::{Depth, Way};
@@ -65,7 +66,11 @@ impl Keys {
         let place = Arc::new(self.0.permits.long_job()?);
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let text = match form {
-            Form::Ndjson => Text::Lines { definition: Some(bucket.definition.clone()).filter(|it| !it.is_usual()) },
+            Form::Ndjson => {
+                let strong_fields = self.view().state.schema(bucket.id).strong.clone();
+                let origin = Origin { definition: bucket.definition.clone(), strong_fields };
+                Text::Lines { definition: Some(origin).filter(|it| !it.definition.is_usual()) }
+            }
             Form::Csv(style) => {
                 let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
                 Text::Table { columns: found, style }
@@ -100,9 +105,9 @@ impl Keys {
         Lines(Job { text: Text::Lines { definition: None }, walk, has_begun: false })
     }
 
-    fn walk_all(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Walk {
+    fn walk_all(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
         let range = Range { prefix, after: Vec::new(), way: Way::Forward };
-        Walk::new(self, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place)
+        Joined::new(self, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place)
     }
 
     /// The columns of all values, those of the bucket's imports in their order first.
@@ -165,7 +170,7 @@ async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
 /// An export between two pieces.
 struct Job {
     text: Text,
-    walk: Walk,
+    walk: Joined,
     has_begun: bool,
 }
 
@@ -173,7 +178,7 @@ struct Job {
 enum Text {
     /// The definition goes into the first line.
     Lines {
-        definition: Option<Definition>,
+        definition: Option<Origin>,
     },
     Table {
         columns: Columns,

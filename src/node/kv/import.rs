@@ -319,7 +319,7 @@ struct Survey {
     first_error: Option<RowError>,
     columns: Vec<String>,
     /// Of the bucket that an export was made of.
-    definition: Option<Definition>,
+    definition: Option<exported::Origin>,
     has_concurrent: bool,
     /// Makes one file's keys collide in one import at most.
     seed: u64,
@@ -400,14 +400,17 @@ impl Survey {
         let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
             None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
-            Some(Definition { kind, n, r, w, ttl_ms, class }) => BucketOptions {
-                kind: Some(*kind),
-                n: Some(*n),
-                r: Some(*r),
-                w: Some(*w),
-                ttl_ms: Some(*ttl_ms),
-                class: Some(*class),
-            },
+            Some(exported::Origin { definition: Definition { kind, n, r, w, ttl_ms, class }, strong_fields }) => {
+                BucketOptions {
+                    strong_fields: Some(strong_fields.clone()),
+                    kind: Some(*kind),
+                    n: Some(*n),
+                    r: Some(*r),
+                    w: Some(*w),
+                    ttl_ms: Some(*ttl_ms),
+                    class: Some(*class),
+                }
+            }
         }
     }
 

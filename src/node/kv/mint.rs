@@ -52,6 +52,10 @@ pub(super) struct Version {
 
 impl Version {
     fn change(&self, place: &IndexKey, update: &Update) -> Change {
+        if update.kind == Kind::Map {
+            let key = Blob(place.user_key().to_vec().into());
+            return Change::of_record(key, (self.stamp, self.dot), Cause::Write(update.op), time::wall_ms());
+        }
         let standing = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
         Change {
             key: Blob(place.user_key().to_vec().into()),

@@ -48,6 +48,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::Changes { .. }
             | Request::Votes(_)
             | Request::HandOver { .. }
+            | Request::Index(_)
     )
 }
 
@@ -133,13 +134,11 @@ impl Node {
         }
         match question.request {
             Request::Merge { place, object, round } => {
-                let merge = Merge { place, object, epoch: question.epoch, floor: question.floor };
-                self.merge(&view, vec![merge], question.steady_ms)
-                    .await
-                    .pop()
-                    .unwrap_or(Merged::Refused)
-                    .response(round)
+                let merges = vec![Merge { place, object, epoch: question.epoch, floor: question.floor }];
+                let merged = self.merge(&view, merges, question.steady_ms).await.pop();
+                merged.unwrap_or(Merged::Refused).response(round)
             }
+            Request::Index(request) => Box::pin(self.indexes().answer(question.epoch, *request)).await,
             Request::Merges(merges) => Response::Merged(self.merge(&view, merges, question.steady_ms).await),
             Request::Digest { place } => match self.held(&place) {
                 Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ringfort_proto::kv::map;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -122,6 +123,8 @@ pub struct Value {
     pub context: String,
     /// The wall clock the read went by.
     pub now_ms: u64,
+    /// The strong fields of a record that this read does not give.
+    pub unavailable: Vec<String>,
 }
 
 /// Where a key lies.
@@ -148,13 +151,37 @@ impl Keys {
         let view = self.0.control.view_with(bucket).await?;
         view.check_writable(bucket)?;
         let bucket = view.named(bucket)?;
-        let place = IndexKey::new(bucket.id, &key);
-        let owners = owners_of(&view, bucket, &place);
+        if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
+            return Box::pin(self.put_record(&view, bucket, &key, action, options)).await;
+        }
+        self.put_into(&view, bucket, &key, action, options).await
+    }
+
+    /// Checks `?w=`, and returns the owners.
+    pub(super) fn check_write(
+        view: &View,
+        bucket: &Bucket,
+        place: &IndexKey,
+        options: &WriteOptions,
+    ) -> Result<Vec<NodeId>, NodeError> {
+        let owners = owners_of(view, bucket, place);
         if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w) {
             let reason = "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
             return Err(NodeError::OutOfRange { field: "w", reason });
         }
-        check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len())?;
+        check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len()).map(|()| owners)
+    }
+
+    pub(super) async fn put_into(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+        options: WriteOptions,
+    ) -> Result<Receipt, NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        let owners = Self::check_write(view, bucket, &place, &options)?;
         let w = options.w;
         let update = self.update_of(bucket, &place, action, options)?;
         let (Done { context, stamp, acked_by }, etag, siblings) = if bucket.definition.kind.is_strong() {
@@ -164,7 +191,7 @@ impl Keys {
         } else {
             let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
             let (deadline_ms, counts) = (wanted.deadline_ms, bucket.definition.kind == Kind::Siblings);
-            let done = self.write(&view, wanted).await?;
+            let done = self.write(view, wanted).await?;
             (done, None, if counts { Box::pin(self.count_siblings(&place, deadline_ms)).await } else { None })
         };
         Ok(Receipt {
@@ -187,7 +214,7 @@ impl Keys {
             Action::Put { ttl_ms: Some(_), .. } => {
                 return Err(NodeError::OutOfRange { field: "ttl", reason: NO_TTL.to_owned() });
             }
-            Action::Put { .. } => self.0.disk.check_space()?,
+            Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
             Action::Delete => {}
         }
         let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
@@ -275,7 +302,12 @@ impl Keys {
         }
         let me = self.me();
         let stored_here = self.is_alone(assignment);
+        // A busy record may have forgotten the operation by the time of a second try, and an add would count twice.
+        let is_once = matches!(wanted.update.action, Action::Patch(_)) && !wanted.update.keyed;
         if stored_here {
+            if is_once {
+                wanted.update.never_repeats();
+            }
             let Minted { version, pending } = self.mint(view, place, &wanted.update, Rule::Always)?;
             let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
             if let Some(pending) = pending {
@@ -284,6 +316,9 @@ impl Keys {
             // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
             if self.view().assignment(place.partition()).epoch == assignment.epoch {
                 return Ok(Done { context, stamp, acked_by: vec![me] });
+            }
+            if is_once {
+                return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
             }
         }
         let written = if !self.0.cluster.is_serving() || !assignment.is_owner(me, known.numbers) {
@@ -325,7 +360,7 @@ impl Keys {
         some.map(|value| value.object.etag(value.now_ms)).unwrap_or_default()
     }
 
-    /// Stores or deletes where the key's live values are still those of `state`, as a person saw them. In an lww bucket,
+    /// Stores or deletes where the key's live values are still those of `state`, as a person saw them. In an lww or map bucket,
     /// which keeps no condition, it is looked at just before: of two at the same moment the later one stays.
     ///
     /// # Errors
@@ -339,7 +374,7 @@ impl Keys {
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
         let options = match self.0.control.view_with(bucket).await?.named(bucket)?.definition.kind {
-            Kind::Lww => {
+            Kind::Lww | Kind::Map => {
                 if Self::state_of(self.get(bucket, &key, ReadOptions::default()).await?.as_ref()) != state {
                     return Err(Refusal::ConditionFailed.into());
                 }
@@ -366,12 +401,7 @@ impl Keys {
             (false, Some(etags)) => Condition::Matches(etags),
             (false, None) => Condition::None,
         };
-        let action = match action {
-            Action::Put { content_type, body, ttl_ms: _ } => {
-                Action::Put { content_type, body, ttl_ms: options.ttl_ms.or(bucket.definition.ttl_ms) }
-            }
-            Action::Delete => Action::Delete,
-        };
+        let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
         let (op, keyed, lives) = match options.idempotency {
             Some(name) => {
                 let id = checksum::sha256_16(&[place.as_bytes(), b"\0", &name]);
@@ -391,6 +421,28 @@ impl Keys {
     pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
         let view = self.0.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
+        if bucket.definition.kind == Kind::Map {
+            return Box::pin(self.get_record(&view, bucket, key, options)).await;
+        }
+        self.get_from(&view, bucket, key, options).await
+    }
+
+    /// The same without the strong fields of a record, which a watch does not see.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
+        let view = self.0.control.view_with(bucket).await?;
+        self.get_from(&view, view.named(bucket)?, key, ReadOptions::default()).await
+    }
+
+    pub(super) async fn get_from(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<Option<Value>, NodeError> {
         let place = IndexKey::new(bucket.id, key);
         let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
         let r = options.r.filter(|_| !bucket.definition.kind.is_strong());
@@ -399,6 +451,11 @@ impl Keys {
             Box::pin(self.read_strong(&place)).await?
         } else if self.is_alone(view.assignment(place.partition())) {
             self.0.store.read(&place)?
+        } else if bucket.definition.kind == Kind::Map
+            && bucket.definition.is_weak()
+            && options == ReadOptions::default()
+        {
+            Box::pin(self.read_weak_record(&place)).await?
         } else {
             let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
             let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
@@ -421,8 +478,16 @@ impl Keys {
     }
 
     pub(crate) fn value_of(&self, place: &IndexKey, object: Arc<Object>) -> Value {
-        let context = token::encode(&self.0.context_secret, place, &object.context);
-        Value { object, context, now_ms: time::wall_ms() }
+        let encode = |context| token::encode(&self.0.context_secret, place, context);
+        let (context, unavailable) = if map::top(&object).is_some() {
+            (
+                encode(&map::client_context(&object)),
+                self.view().state.schema(place.bucket()).strong.iter().cloned().collect(),
+            )
+        } else {
+            (encode(&object.context), Vec::new())
+        };
+        Value { object, context, now_ms: time::wall_ms(), unavailable }
     }
 
     /// Where a key lies.

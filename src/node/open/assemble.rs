@@ -17,6 +17,7 @@ use crate::diagnostics::telemetry::Telemetry;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
 use crate::documents::DocumentService;
+use crate::indexes::Indexes;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::Backups;
@@ -126,6 +127,7 @@ pub(super) fn assemble(
             settings.subscribe(),
             stopping.clone(),
         )),
+        indexes: Arc::new(Indexes::new(control.clone(), cluster.clone(), keys.clone(), store.clone(), permits.clone())),
         registers: Registers::new(control.clone(), cluster.clone(), keys.clone(), tasks.clone()),
         cache: Cache::new(control.clone(), cluster.clone(), keys.clone()),
         presence: Arc::new(Presence::new(

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::object::Sibling;
 use tokio::time::sleep;
 
 use super::{AT_ONCE, SinkService};
@@ -72,17 +74,9 @@ impl SinkService {
         let (mut changes, mut keys, mut bytes, mut to, logged_ms) = (Vec::new(), 0, 0, None, time::wall_ms());
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
-            for version in object.siblings.iter().filter(|it| with_deleted || it.live(logged_ms).is_some()) {
-                let change = Change {
-                    key: key.clone(),
-                    version: version.clone(),
-                    replaces: Vec::new(),
-                    cause: Cause::Copy,
-                    logged_ms,
-                };
-                bytes += change.bytes();
-                changes.push(change);
-            }
+            let new = changes_of(&key, object, with_deleted, logged_ms);
+            bytes += new.iter().map(Change::bytes).sum::<usize>();
+            changes.extend(new);
             keys += 1;
             to = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
             to.is_none()
@@ -101,4 +95,23 @@ impl SinkService {
         }
         Ok(())
     }
+}
+
+fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -> Vec<Change> {
+    let mut versions = object.siblings.iter().filter(|it| with_deleted || it.live(logged_ms).is_some());
+    if let Some(top) = map::top(object) {
+        return versions
+            .next()
+            .map(|_| Change::of_record(key.clone(), top, Cause::Copy, logged_ms))
+            .into_iter()
+            .collect();
+    }
+    let change = |version: &Sibling| Change {
+        key: key.clone(),
+        version: version.clone(),
+        replaces: Vec::new(),
+        cause: Cause::Copy,
+        logged_ms,
+    };
+    versions.map(change).collect()
 }

@@ -1,6 +1,7 @@
 //! A change as a CloudEvent in JSON.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use ringfort_proto::kv::object::coding;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -59,8 +60,7 @@ impl<'e> Event<'e> {
     fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
         let text = std::str::from_utf8(body).ok().filter(|_| coding.is_empty());
         let says_json = content_type.to_ascii_lowercase().contains("json");
-        // Whoever sends JSON with curl's `-d` names a form without knowing it.
-        let may_be_json = says_json || content_type.is_empty() || content_type.ends_with("urlencoded");
+        let may_be_json = coding::may_be_json(content_type);
         let json = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
         (self.datacontenttype, self.contentencoding) = (content_type, coding);
         if let Some(json) = json {

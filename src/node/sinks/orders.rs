@@ -100,8 +100,10 @@ impl SinkService {
             let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
                 continue;
             };
-            let event = (change.bytes() <= SHOWN_BYTES_MAX)
-                .then(|| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
+            let shown = self.with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX).await.pop();
+            let event = shown
+                .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
+                .map(|((), change)| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
             views.push(ParkedView {
                 id: id.to_string(),
                 bucket: fed.bucket.clone(),

@@ -163,13 +163,17 @@ impl SinkService {
                 continue;
             };
             bytes += change.bytes();
-            found.push(((feed, id), change));
+            found.push(((feed, id), id, change));
             if bytes >= bytes_max {
                 break;
             }
             tokio::task::coop::consume_budget().await;
         }
-        found
+        if name == SITE {
+            // It reads the objects itself.
+            return found.into_iter().map(|(item, _, change)| (item, change)).collect();
+        }
+        self.with_records(found, bytes_max).await
     }
 
     pub(super) fn entry_here(&self, id: EntryId) -> Option<Change> {

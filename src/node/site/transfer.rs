@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ringfort_proto::kv::map;
+use ringfort_proto::log::change::{Cause, Change};
 
 use super::{SiteService, invalid};
 use crate::cluster::view::{View, now_ms};
 use crate::error::NodeError;
 use crate::kv::coordinator::absorb::Foreign;
-use crate::kv::coordinator::read::Level;
 use ringfort_base::id::PartitionId;
-use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time;
 use ringfort_proto::control::{Bucket, Refused};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -69,20 +69,6 @@ impl SiteService {
         }
     }
 
-    /// Meets every acknowledged write, also in a bucket whose own reads may miss one.
-    async fn read(
-        &self,
-        bucket: &Bucket,
-        place: &IndexKey,
-        owners_min: usize,
-    ) -> Result<Option<Arc<Object>>, NodeError> {
-        let (view, definition) = (self.control.view(), &bucket.definition);
-        let owners = view.assignment(place.partition()).reads(bucket.numbers).owners.len();
-        let overlapping = (owners + 1).saturating_sub(definition.w.into());
-        let level = Level { r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(), ..Level::default() };
-        self.keys.read_object(place, level, now_ms() + time::millis(OPERATION_BUDGET)).await
-    }
-
     async fn read_wanted(
         &self,
         view: &View,
@@ -90,10 +76,7 @@ impl SiteService {
         wanted: Wanted,
     ) -> Result<(Wanted, Option<Arc<Object>>), NodeError> {
         let (bucket, place) = locate(view, terms, &wanted)?;
-        let mut object = self.read(bucket, &place, 0).await?;
-        if !wanted.is_in(object.as_deref()) {
-            object = self.read(bucket, &place, self.cluster.live_owners(&place).len()).await?;
-        }
+        let object = self.keys.read_acknowledged(bucket, &place, &wanted.dots).await?;
         Ok((wanted, object))
     }
 
@@ -143,11 +126,17 @@ impl SiteService {
                 None => again.push(wanted),
             }
         }
+        let log = |of_records: bool| {
+            let some = keys.iter().zip(&all).filter(|(_, foreign)| map::top(&foreign.object).is_some() == of_records);
+            let logs: Vec<_> = some.map(|(wanted, foreign)| self.log_for_sinks(&view, wanted, foreign)).collect();
+            stream::iter(logs).buffer_unordered(AT_ONCE).try_collect::<()>()
+        };
         // The log comes first. After a crash behind the merge, the next try would find nothing new to log.
-        let logs: Vec<_> =
-            keys.iter().zip(&all).map(|(wanted, foreign)| self.log_for_sinks(&view, wanted, foreign)).collect();
-        stream::iter(logs).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
-        for (wanted, is_held) in keys.into_iter().zip(self.keys.absorb(&view, &all).await?) {
+        log(false).await?;
+        let held = self.keys.absorb(&view, &all).await?;
+        // But a sink reads a record when it delivers, so that must be merged first. Each try logs it.
+        log(true).await?;
+        for (wanted, is_held) in keys.into_iter().zip(held) {
             self.received.fetch_add(u64::from(is_held), Ordering::Relaxed);
             again.extend((!is_held).then_some(wanted));
         }
@@ -160,7 +149,11 @@ impl SiteService {
             return Ok(());
         }
         let bucket = view.named(&wanted.bucket)?;
-        let held = self.read(bucket, &foreign.place, 0).await?.unwrap_or_default();
+        if let Some(top) = map::top(&foreign.object) {
+            let change = Change::of_record(wanted.key.clone(), top, Cause::Site, time::wall_ms());
+            return self.keys.log_entry(view, bucket.id, change).await;
+        }
+        let held = self.keys.read_acknowledged(bucket, &foreign.place, &[]).await?.unwrap_or_default();
         for change in exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, time::wall_ms()) {
             self.keys.log_entry(view, bucket.id, change).await?;
         }

@@ -1,5 +1,6 @@
 //! A change as watchers get it.
 
+use ringfort_proto::kv::object::coding;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -105,9 +106,7 @@ impl Change {
         };
         if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
             let text = std::str::from_utf8(&body.0).ok().filter(|_| coding.is_empty());
-            // Whoever sends JSON with curl's `-d` names a form without knowing it.
-            let may_be_json =
-                content_type.is_empty() || content_type.contains("json") || content_type.ends_with("urlencoded");
+            let may_be_json = coding::may_be_json(content_type);
             let valid = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
             // Valid JSON has line ends only where a space does as well.
             json.value = valid.and_then(|valid| RawValue::from_string(valid.get().replace(['\n', '\r'], " ")).ok());

@@ -10,7 +10,7 @@ use crate::access::Caller;
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
 use crate::kv::Keys;
-use crate::kv::requests::{ReadOptions, Value};
+use crate::kv::requests::Value;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 
@@ -56,7 +56,7 @@ impl Waiter {
             let found = match (&signal, shared) {
                 (Ok(Ok(())), Some(object)) if is_current(&object) => Some(self.keys.value_of(&place, object)),
                 (Ok(Ok(())), None) if state.is_empty() => None,
-                _ => self.keys.get(&self.bucket, &self.key, ReadOptions::default()).await?,
+                _ => self.keys.get_watched(&self.bucket, &self.key).await?,
             };
             // A closed signal: the node stops, or the bucket was replaced.
             if Keys::state_of(found.as_ref()) != state || matches!(signal, Ok(Err(_))) {

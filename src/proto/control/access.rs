@@ -47,6 +47,7 @@ impl State {
             | Command::Document(_)
             | Command::Source(_)
             | Command::Sink(_)
+            | Command::Schema(_)
             | Command::Site(_)
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,

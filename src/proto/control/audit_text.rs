@@ -64,6 +64,7 @@ impl Command {
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
+            Self::Schema(command) => command.in_words(),
             Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
@@ -109,6 +110,7 @@ impl Command {
             | Self::Document(_)
             | Self::Source(_)
             | Self::Sink(_)
+            | Self::Schema(_)
             | Self::RaiseLevel(_) => false,
         }
     }

@@ -23,19 +23,22 @@ impl State {
         if definition.ttl_ms.is_some() {
             self.check_ttl_allowed(&name)?;
         }
-        if let Some(bucket) = self.buckets.get_mut(&name) {
+        if let Some(mut bucket) = self.buckets.get(&name).cloned() {
             if bucket.definition == definition {
                 return Ok(Applied::Unchanged);
             }
             if bucket.definition.kind != definition.kind {
                 return Err(Refused::KindFixed(name));
             }
-            let to = Numbers::from(&definition);
+            // On a copy, because the strong fields may still refuse.
+            let (to, mut layout) = (Numbers::from(&definition), self.layout.clone());
             if bucket.numbers.now != to {
                 // Written by the rules of both until every list is past the change.
-                bucket.numbers = self.layout.change_numbers(bucket.numbers, to)?;
+                bucket.numbers = layout.change_numbers(bucket.numbers, to)?;
             }
-            bucket.definition = definition;
+            let strong = self.strong_bucket_for(bucket.id, &definition, &mut layout)?;
+            self.layout = layout;
+            self.buckets.extend(strong.into_iter().chain([(name.clone(), Bucket { definition, ..bucket })]));
             self.let_log_follow(&name);
             self.settle();
             return Ok(Applied::Changed);
@@ -93,6 +96,7 @@ impl State {
             Some(removed) => {
                 self.buckets.remove(&presence::rows_bucket(removed.id));
                 self.remove_register(removed.id);
+                self.remove_schema(removed.id);
                 // It may have been the one that a transition waited for.
                 let numbers = self.numbers();
                 self.layout.advance(&numbers);

@@ -59,11 +59,11 @@ impl Command {
             Self::Ordered { command, .. } => command.level(),
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
-                Kind::Strong | Kind::Register => Level::ONE,
+                Kind::Strong | Kind::Register | Kind::Map => Level::ONE,
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
-            Self::Document(_) | Self::Source(_) | Self::Sink(_) => Level::ONE,
+            Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) => Level::ONE,
             Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })

@@ -12,6 +12,7 @@ use std::fmt;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::schemas::Schemas;
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
@@ -34,6 +35,7 @@ const SITE: u32 = 5;
 const FENCES: u32 = 6;
 /// It holds [`Tasks::lives`], for which the stored form of the tasks has no room.
 const LIVES: u32 = 7;
+const SCHEMAS: u32 = 8;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -44,12 +46,13 @@ pub struct Sections {
     pub sinks: Shared<AllSinks>,
     pub site: Shared<Site>,
     pub fences: Shared<Fences>,
+    pub schemas: Shared<Schemas>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site, fences } = self;
+        let Self { format, documents, sources, sinks, site, fences, schemas } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
@@ -58,6 +61,7 @@ impl Sections {
             (**site != Site::default()).then(|| (SITE, postcard::to_stdvec(site))),
             (**fences != Fences::default()).then(|| (FENCES, postcard::to_stdvec(fences))),
             (*lives != Lives::default()).then(|| (LIVES, postcard::to_stdvec(lives))),
+            (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_stdvec(schemas))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -73,6 +77,7 @@ impl Sections {
                 SITE => sections.site = whole(bytes)?,
                 FENCES => sections.fences = whole(bytes)?,
                 LIVES => tasks.lives = whole(bytes)?,
+                SCHEMAS => sections.schemas = whole(bytes)?,
                 _ => return None,
             }
         }

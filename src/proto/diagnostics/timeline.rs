@@ -416,6 +416,7 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::SinkBehind
         | Code::SinkParked
         | Code::SavesFenced
+        | Code::IndexFailing
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
@@ -496,6 +497,7 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::SinkBehind
         | Code::SinkParked
         | Code::SavesFenced
+        | Code::IndexFailing
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed

@@ -16,6 +16,8 @@ pub enum Kind {
     Strong,
     /// Strong keys that only `register` writes.
     Register,
+    /// JSON objects whose fields merge: see `kv::map`.
+    Map,
 }
 
 impl Kind {
@@ -31,6 +33,7 @@ impl Kind {
             Self::Lww => "lww",
             Self::Strong => "strong",
             Self::Register => "register",
+            Self::Map => "map",
         }
     }
 }

@@ -116,6 +116,18 @@ impl Context {
         self.apart.retain(|apart| !self.runs.covers(*apart));
     }
 
+    /// The last write in the run of an actor.
+    #[must_use]
+    pub fn run_of(&self, actor: Actor) -> Dot {
+        Dot { actor, counter: self.runs.counter(actor) }
+    }
+
+    /// The sum of its runs. It is higher for a context that includes another.
+    #[must_use]
+    pub fn writes(&self) -> u64 {
+        self.runs.0.iter().fold(0, |sum, (_, counter)| sum.saturating_add(*counter))
+    }
+
     /// Notes this one write.
     pub fn add(&mut self, dot: Dot) {
         if !self.covers(dot)

@@ -2,11 +2,14 @@
 //! forwarded again, which limits the nodes that can apply it.
 //!
 //! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the next owner gets the
-//! write. The operation id stays the same, which reveals the duplicate if both apply it.
+//! write. The operation id stays the same, which reveals the duplicate if both apply it. Two adds to a counter would
+//! both count, so a write to a map is forwarded [`Forward::once`].
 
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
+
+use crate::mutant::Mutant;
 
 /// How long an owner may take to say that it has received a forward: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
@@ -50,6 +53,7 @@ pub struct Forward {
     next_at_ms: u64,
     todo: Option<Effect>,
     over: bool,
+    is_once: bool,
 }
 
 impl Forward {
@@ -65,13 +69,21 @@ impl Forward {
             next_at_ms: deadline_ms,
             todo: None,
             over: false,
+            is_once: false,
         };
         forward.ask_next(now_ms);
         forward
     }
 
+    /// The same, but the next owner is asked only if the last one certainly did nothing.
+    #[must_use]
+    pub fn once(self) -> Self {
+        Self { is_once: !Mutant::ForwardTwice.is_on(), ..self }
+    }
+
     fn ask_next(&mut self, now_ms: u64) {
-        let owner = self.owners.get(self.asked).copied().filter(|_| now_ms < self.deadline_ms);
+        let may_ask = now_ms < self.deadline_ms && !(self.is_once && self.perhaps_done);
+        let owner = self.owners.get(self.asked).copied().filter(|_| may_ask);
         self.todo = Some(match owner {
             Some(owner) => {
                 self.asked += 1;
@@ -122,12 +134,12 @@ impl Forward {
     /// When to call [`Forward::handle_timeout`].
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
-        (!self.over).then_some(self.next_at_ms)
+        (!self.over).then_some(if self.is_once { self.deadline_ms } else { self.next_at_ms })
     }
 
     /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if !self.over && now_ms >= self.next_at_ms {
+        if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
             self.perhaps_done = true;
             self.ask_next(now_ms);
         }

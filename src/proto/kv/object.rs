@@ -8,6 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::map::patch::Patch;
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
 use crate::kv::key::IndexKey;
@@ -138,6 +139,14 @@ impl Object {
         self.siblings.iter().filter(move |sibling| sibling.live(now_ms).is_some())
     }
 
+    /// Bytes of the values that can be read, and when the last of them was written.
+    #[must_use]
+    pub fn size_and_time(&self, now_ms: u64) -> (u64, u64) {
+        let values =
+            self.siblings.iter().filter_map(|sibling| Some((sibling.live(now_ms)?.1.0.len() as u64, sibling.at_ms())));
+        values.fold((0, 0), |(size, last_ms), (more, at_ms)| (size + more, last_ms.max(at_ms)))
+    }
+
     /// Names exactly the values that can be read at `now_ms`: a write changes it, and so does a value's end.
     #[must_use]
     pub fn etag(&self, now_ms: u64) -> String {
@@ -220,6 +229,28 @@ pub enum Action {
     },
     /// Remove what the context covers (all of it in an `lww` bucket).
     Delete,
+    /// Only for a `map` bucket and its strong fields.
+    Patch(Patch),
+}
+
+impl Action {
+    #[must_use]
+    pub fn ttl_ms(&self) -> Option<u64> {
+        match self {
+            Self::Put { ttl_ms, .. } | Self::Patch(Patch { ttl_ms, .. }) => *ttl_ms,
+            Self::Delete => None,
+        }
+    }
+
+    /// The same, with this time to live where it stores something.
+    #[must_use]
+    pub fn living(self, ttl_ms: Option<u64>) -> Self {
+        match self {
+            Self::Put { content_type, body, .. } => Self::Put { content_type, body, ttl_ms },
+            Self::Patch(patch) => Self::Patch(Patch { ttl_ms, ..patch }),
+            Self::Delete => Self::Delete,
+        }
+    }
 }
 
 /// A condition on what is there before.

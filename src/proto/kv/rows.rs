@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ringfort_base::limits::KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::kv::bucket::Kind;
@@ -39,6 +40,33 @@ impl Way {
             Self::Back => one > other,
         }
     }
+}
+
+/// The first key behind all that begin so; none where nothing is behind them.
+#[must_use]
+pub fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            return Some(end);
+        }
+    }
+    None
+}
+
+/// The last key that sorts before this one; empty where there is none.
+#[must_use]
+pub fn key_before(key: &[u8]) -> Vec<u8> {
+    let Some((last, start)) = key.split_last().filter(|_| key.len() <= KEY_BYTES_MAX) else {
+        return key.iter().take(KEY_BYTES_MAX).copied().collect();
+    };
+    let mut before = start.to_vec();
+    if let Some(lower) = last.checked_sub(1) {
+        before.push(lower);
+        before.resize(KEY_BYTES_MAX, u8::MAX);
+    }
+    before
 }
 
 /// How much of an object is told.
@@ -222,8 +250,8 @@ impl Entry {
             }
         }
         match kind {
-            // The highest stamp or ballot stays, whatever was seen.
-            Kind::Lww | Kind::Strong | Kind::Register => {
+            // The highest stamp or ballot stays, whatever was seen. Records are merged only whole.
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::Map => {
                 object = Object { siblings: object.siblings, ..Object::default() }
             }
             Kind::Siblings => {
@@ -265,9 +293,11 @@ impl Entry {
     #[must_use]
     pub fn live(&self, now_ms: u64) -> Option<(u64, u64)> {
         let mut live = None;
-        for sibling in self.object.live(now_ms) {
+        for sibling in &self.object.siblings {
+            let Some((_, body)) = sibling.live(now_ms) else { continue };
             let (size, at_ms) = live.unwrap_or((0_u64, 0));
-            live = Some((size.saturating_add(self.size_of(sibling.dot)), sibling.at_ms().max(at_ms)));
+            let own = self.size_of(sibling.dot).max(body.0.len() as u64);
+            live = Some((size.saturating_add(own), sibling.at_ms().max(at_ms)));
         }
         live
     }

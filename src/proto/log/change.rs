@@ -30,6 +30,13 @@ pub struct Change {
 }
 
 impl Change {
+    /// A write to a map. It has no value, because a sink reads the record when it delivers.
+    #[must_use]
+    pub fn of_record(key: Blob, (stamp, dot): (Stamp, Dot), cause: Cause, logged_ms: u64) -> Self {
+        let version = Sibling { dot, stamp, expires_ms: None, content: Content::Tombstone };
+        Self { key, version, replaces: Vec::new(), cause, logged_ms }
+    }
+
     /// Of its key and value.
     #[must_use]
     pub fn bytes(&self) -> usize {

@@ -14,6 +14,7 @@ use super::Terms;
 use crate::control::format::Level;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
+use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
 use crate::log::change::{Cause, Change};
 use ringfort_base::checksum;
@@ -91,12 +92,6 @@ impl Wanted {
         }
         keys.into_iter().map(|((bucket, key), dots)| Self { bucket, key, dots }).collect()
     }
-
-    /// An entry can be taken before its write has reached a quorum, and a read may then miss the write.
-    #[must_use]
-    pub fn is_in(&self, object: Option<&Object>) -> bool {
-        object.is_some_and(|object| self.dots.iter().all(|dot| object.context.covers(*dot)))
-    }
 }
 
 /// Objects on their way to the other site.
@@ -110,6 +105,9 @@ pub struct Parcel {
 /// Whether an object from outside keeps the invariants that merges and responses rely on.
 #[must_use]
 pub fn is_sound(object: &Object, kind: Kind) -> bool {
+    if kind == Kind::Map {
+        return map::is_sound(object);
+    }
     let is_sound = |sibling: &Sibling| {
         let has_good_type = match &sibling.content {
             Content::Value { content_type, .. } => {

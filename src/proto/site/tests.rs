@@ -123,7 +123,10 @@ fn only_new_versions_are_logged_and_none_goes_back() {
     let own = crate::log::change::Change { cause: Cause::Copy, ..new[0].clone() };
     assert_eq!(Wanted::of(new.into_iter().map(|change| ("a".to_owned(), change))), []);
     let wanted = Wanted::of([own.clone(), own].into_iter().map(|change| ("a".to_owned(), change)));
-    assert!(wanted.len() == 1 && wanted[0].is_in(Some(&received)) && !wanted[0].is_in(Some(&held)));
+    assert!(
+        wanted.len() == 1
+            && wanted[0].dots.iter().all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
+    );
     assert!(exchange::is_sound(&held, Kind::Siblings) && !exchange::is_sound(&held, Kind::Lww));
     assert!(!exchange::is_sound(&object(&[1], &[2]), Kind::Lww));
 }

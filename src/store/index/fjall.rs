@@ -290,7 +290,7 @@ pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
 }
 
 /// Sorts the operating system's errors by what the caller can do.
-pub(super) fn from_io(error: &io::Error) -> IndexError {
+pub(crate) fn from_io(error: &io::Error) -> IndexError {
     let detail = error.to_string();
     let kind = error.kind();
     if [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&kind) {

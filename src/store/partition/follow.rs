@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::fields::keeper::Keeper;
 use crate::index::{Change, Index, IndexError};
 use crate::journal::writer::Sequence;
 use crate::journal::{Position, writer};
@@ -160,7 +161,15 @@ impl Progress {
     /// Proves nothing while this is so: a proof that finds no room for its files ends the index until the next start. What is
     /// not proven is in the journal.
     pub fn hold_proofs(&self, held: bool) {
-        self.lock().held = held;
+        if std::mem::replace(&mut self.lock().held, held) != held {
+            self.work.notify_one();
+        }
+    }
+
+    /// Has the thread look for work. The lock keeps it from missing this between its look and its wait.
+    pub(super) fn wake(&self) {
+        let _queue = self.lock();
+        self.work.notify_one();
     }
 
     /// Lets the thread finish what waits and returns when it has ended.
@@ -248,6 +257,7 @@ pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
     pub(super) prove: Box<dyn Fn(Position) + Send>,
+    pub(super) fields: Keeper,
     /// Everything before this is in the index.
     pub(super) applied: Position,
     /// Everything before this is proven.
@@ -262,6 +272,8 @@ pub(super) struct IndexWriter<I> {
 enum Work {
     Apply(Batch),
     Purge(Purge),
+    /// A step for the indexes on fields.
+    Fields,
     Settle,
     /// Settle, and free memory: no write came for a while.
     Rest,
@@ -295,6 +307,7 @@ impl<I: Index> IndexWriter<I> {
     fn step(&mut self, work: Work) -> Result<(), IndexError> {
         match work {
             Work::Apply(batch) => self.apply(&batch),
+            Work::Fields => self.fields.step(&self.shared.index),
             Work::Rest => self.settle().map(|()| self.free_memory()),
             Work::Purge(Purge::Bucket(bucket)) => PartitionId::all().try_for_each(|id| self.purge(id, bucket)),
             Work::Purge(Purge::Others(there, below)) => [0, LOG_BIT]
@@ -306,7 +319,7 @@ impl<I: Index> IndexWriter<I> {
     }
 
     fn is_unproven(&self) -> bool {
-        self.applied.group != self.proven.group || self.flush_at.is_some()
+        self.applied.group != self.proven.group || self.flush_at.is_some() || self.fields.is_dirty()
     }
 
     fn next_work(&self) -> Work {
@@ -337,6 +350,10 @@ impl<I: Index> IndexWriter<I> {
             if queue.closed {
                 return Work::End;
             }
+            let fields_due = self.fields.due(!queue.held);
+            if fields_due.is_some_and(|due| due <= time::mono()) {
+                return Work::Fields;
+            }
             if let Some(due) = queue.batches.front().map(|batch| batch.due) {
                 self.progress.work.wait_until(&mut queue, due);
             } else if unproven || self.has_worked {
@@ -344,6 +361,8 @@ impl<I: Index> IndexWriter<I> {
                 if timeout.timed_out() && !queue.held && queue.batches.is_empty() && !queue.closed {
                     return Work::Rest;
                 }
+            } else if let Some(due) = fields_due {
+                self.progress.work.wait_until(&mut queue, due);
             } else {
                 self.progress.work.wait(&mut queue);
             }
@@ -362,6 +381,7 @@ impl<I: Index> IndexWriter<I> {
         // The index takes keys faster in order. The sort is stable, so the newest change of a key comes first and stays.
         changes.sort_by_key(|change| change.place);
         changes.dedup_by_key(|change| change.place);
+        self.fields.follow(&self.shared.index, &changes, false)?;
         self.shared.index.apply(&changes)?;
         if changes.iter().any(|change| change.object.is_none()) {
             self.flush_at.get_or_insert_with(|| time::mono() + REMOVALS_FLUSHED_WITHIN);
@@ -435,6 +455,7 @@ impl<I: Index> IndexWriter<I> {
         if !self.is_unproven() {
             return Ok(());
         }
+        self.fields.settle()?;
         self.shared.index.settle(time::mono() + INDEX_STALL_EXIT)?;
         self.proven = self.applied;
         (self.bytes_since_proof, self.flush_at) = (0, None);

@@ -7,6 +7,7 @@ use std::thread;
 
 use parking_lot::RwLock;
 
+use super::fields::keeper::Keeper;
 use crate::damage::Damage;
 use crate::disk::{Disk, FsDisk};
 use crate::index::fjall::FjallIndex;
@@ -27,6 +28,8 @@ use ringfort_proto::kv::key::IndexKey;
 /// Bytes of every later segment, filled in the background: about a second of writing at full speed.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
+/// Within the directory of the index.
+const FIELDS_DIR: &str = "fields";
 /// Sizes of a node's journal.
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };
 
@@ -85,12 +88,13 @@ pub fn open_dir(
 ) -> Result<(DiskStore, Report), OpenError> {
     let opened = if owner.newborn { salvage::create(index)? } else { salvage::open(index)? };
     let disk = Arc::new(FsDisk::new(journal.to_owned()));
-    let (store, mut report) = open(disk, SIZES, opened.index, opened.unreadable, owner, on_poison)?;
+    let fields = Keeper::open(Some(index.join(FIELDS_DIR)))?;
+    let (store, mut report) = open_with(disk, SIZES, (opened.index, fields), opened.unreadable, owner, on_poison)?;
     report.mended.extend(opened.mended);
     Ok((store, report))
 }
 
-/// Opens a store on any disk and index.
+/// Opens a store on any disk and index. It keeps no indexes on fields.
 ///
 /// # Errors
 /// [`OpenError`].
@@ -102,12 +106,24 @@ pub fn open<D: Disk, I: Index>(
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
+    open_with(disk, sizes, (index, Keeper::open(None)?), unreadable, owner, on_poison)
+}
+
+fn open_with<D: Disk, I: Index>(
+    disk: Arc<D>,
+    sizes: Sizes,
+    (index, mut fields): (I, Keeper),
+    unreadable: Unreadable,
+    owner: Owner,
+    on_poison: OnPoison,
+) -> Result<(Store<D, I>, Report), OpenError> {
     let io = |doing| move |source| OpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let birth = recovery::Birth { cluster: owner.cluster, node: owner.node, generation: 0, tag };
     let birth = owner.newborn.then_some(birth);
-    let (mut log, report) =
-        recovery::open(disk, sizes, birth, &mut |records, _| replay(&index, records).map_err(JournalError::from))?;
+    let (mut log, report) = recovery::open(disk, sizes, birth, &mut |records, _| {
+        replay(&index, &mut fields, records).map_err(JournalError::from)
+    })?;
     let superblock = *log.superblock();
     if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
         return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
@@ -122,6 +138,7 @@ pub fn open<D: Disk, I: Index>(
         damage: Damage::default(),
         feeds: super::feeds::Feeds::default(),
         log_events: super::logs::LogEvents::default(),
+        fields: Arc::clone(&fields.shared),
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
@@ -133,7 +150,7 @@ pub fn open<D: Disk, I: Index>(
     let applied = log.position();
     let follower = Follower { shared: Arc::clone(&shared), progress: Arc::clone(&progress) };
     let journal = Arc::new(Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?);
-    follow(&shared, &progress, &journal, applied, superblock.proven).map_err(io("starting a thread"))?;
+    follow(&shared, &progress, &journal, fields, applied, superblock.proven).map_err(io("starting a thread"))?;
     let actor = Actor { node: owner.node, incarnation };
     Ok((Store { shared, journal, progress, actor: RwLock::new(actor) }, report))
 }
@@ -148,6 +165,7 @@ fn follow<D: Disk, I: Index>(
     shared: &Arc<Shared<I>>,
     progress: &Arc<Progress>,
     journal: &Arc<Journal<D>>,
+    fields: Keeper,
     applied: Position,
     proven: Position,
 ) -> std::io::Result<()> {
@@ -161,6 +179,7 @@ fn follow<D: Disk, I: Index>(
                 journal.prove(position);
             }
         }),
+        fields,
         applied,
         proven,
         bytes_since_proof: 0,
@@ -173,7 +192,7 @@ fn follow<D: Disk, I: Index>(
 
 /// Puts a group of the journal into the index again. The order is the journal's, so the last version wins; doing it
 /// twice changes nothing.
-fn replay<I: Index>(index: &I, records: &[&[u8]]) -> Result<(), ReplayError> {
+fn replay<I: Index>(index: &I, fields: &mut Keeper, records: &[&[u8]]) -> Result<(), ReplayError> {
     let (mut decoded, mut changes) = (Vec::with_capacity(records.len()), Vec::with_capacity(records.len()));
     for bytes in records {
         decoded.push(record::decode(bytes).ok_or(ReplayError::UnknownRecord)?);
@@ -184,7 +203,7 @@ fn replay<I: Index>(index: &I, records: &[&[u8]]) -> Result<(), ReplayError> {
         }
         changes.push(Change { place, object });
     }
-    index.apply(&changes).map_err(ReplayError::Index)
+    fields.follow(index, &changes, true).and_then(|()| index.apply(&changes)).map_err(ReplayError::Index)
 }
 
 #[derive(Debug, thiserror::Error)]

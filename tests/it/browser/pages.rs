@@ -44,6 +44,9 @@ const PAGES: &[(&str, &str)] = &[
     ("keys-prefix", "/data/airports?prefix=EDD"),
     ("keys-none-found", "/data/airports?prefix=nothing-begins-so"),
     ("keys-empty", "/data/void"),
+    ("keys-filtered", "/data/airports?column=/city&prefix=frankfurt"),
+    ("indexes", "/data/void/indexes"),
+    ("record", "/data/visitors/fields?k=ann"),
     ("keys-hard", "/data/types"),
     ("bucket-about", "/data/airports/about"),
     ("bucket-about-siblings", "/data/shared/about"),
@@ -144,6 +147,7 @@ async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     house.furnish().await;
     let sink = json!({ "buckets": ["void"], "to": "pull" });
     assert_eq!(ask(&house.node.owner(), "PUT", "sinks/erp", sink).await.status, 201);
+    crate::maps::furnish(&house.node.owner()).await;
     house.sign_in().await;
     for (name, path) in PAGES {
         inspector.page(&house.browser, name, &house.at(path)).await;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::check::body_of;
+use crate::control::Bucket;
 use crate::control::View;
 use crate::disk::{KeyId, Record};
 use crate::faults::Fault;
@@ -11,6 +12,7 @@ use crate::node::job::{Job, ReplyTo, Work};
 use crate::node::log::Logged;
 use crate::node::{Node, Then, tombstones};
 use crate::queue::Us;
+use crate::records::Edit;
 use crate::wire::{Ask, Ended, Tell, Wanted, Why, Word};
 use crate::words;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -35,6 +37,10 @@ pub(super) fn rule(rule: layout::Quorum<'_>) -> Quorum {
     Quorum { owners: rule.owners.into_owned(), need: rule.need }
 }
 
+fn can_do_without_a_read(bucket: &Bucket) -> bool {
+    bucket.kind == Kind::Map && bucket.numbers.now.w < bucket.numbers.now.r
+}
+
 fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
     match entry.filter(|_| !Mutant::AckWithoutTheEntry.is_on()) {
         Some((place, entry)) => Ask::Logged(place, entry, Box::new(merge)),
@@ -57,6 +63,7 @@ impl Node {
             (_, false) => {
                 let owners = self.nearest(io, assignment.write_owners(bucket.numbers).collect());
                 let core = Forward::new(owners, io.now_ms(), deadline / 1000);
+                let core = if bucket.kind == Kind::Map { core.once() } else { core };
                 let epoch = assignment.epoch;
                 let work = Work::Forward { core, wanted: Box::new(wanted), deadline };
                 let job = self.new_job(io, Job { reply, epoch, ..Job::new(work) });
@@ -67,6 +74,7 @@ impl Node {
         let misses = |seen: &Context| here.is_none_or(|here| !here.context.includes(seen));
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
+            Kind::Map => true,
             Kind::Lww | Kind::Strong | Kind::Register => wanted.keyed,
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
@@ -74,7 +82,8 @@ impl Node {
             let place = wanted.place;
             let floor = self.floor(io.partition_of[usize::from(place)]);
             let reply = ReplyTo::Write { wanted: Box::new(wanted), floor, deadline, reply: Box::new(reply) };
-            return self.begin_read(io, reply, place, false, deadline);
+            let until = if can_do_without_a_read(bucket) { deadline.min(io.queue.now() + 500_000) } else { deadline };
+            return self.begin_read(io, reply, place, false, until);
         }
         self.mint(io, reply, &wanted, deadline, &view);
     }
@@ -93,6 +102,10 @@ impl Node {
         let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
         let found = match found {
             Ok(found) if assignment.is_owner(self.id, bucket.numbers) => found,
+            Err(_) if assignment.is_owner(self.id, bucket.numbers) && can_do_without_a_read(bucket) => {
+                io.reference.records.may_repeat.extend(wanted.keyed.then_some(wanted.op));
+                None
+            }
             Ok(_) => return self.reply(io, &reply, Ended::Failed("no owner any more".to_owned())),
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
@@ -106,8 +119,11 @@ impl Node {
     }
 
     fn update_of(&self, io: &Io, wanted: &Wanted, reply: &ReplyTo, view: &View) -> Update {
+        let kind = view.buckets[io.bucket_of[usize::from(wanted.place)]].kind;
         let action = if wanted.delete {
             Action::Delete
+        } else if kind == Kind::Map {
+            Action::Patch(Edit::of(wanted.op).patch())
         } else {
             Action::Put { content_type: String::new(), body: body_of(wanted.op), ttl_ms: None }
         };
@@ -115,9 +131,9 @@ impl Node {
         let kept =
             if io.tombstones { tombstones::MEMORY_MS } else { u64::try_from(kept.as_millis()).unwrap_or(u64::MAX) };
         let mut update = Update {
-            kind: view.buckets[io.bucket_of[usize::from(wanted.place)]].kind,
+            kind,
             action,
-            basis: if wanted.replaces_all() {
+            basis: if wanted.replaces_all() || kind == Kind::Map {
                 Basis::Current
             } else {
                 Basis::Read(Some(wanted.basis.clone().unwrap_or_default()))
@@ -154,6 +170,19 @@ impl Node {
                     io.reference.replaces(usize::from(place), &old.context);
                 }
                 let dot = Dot { actor: mint.actor, counter: mint.counter };
+                if update.kind == Kind::Map {
+                    let (edit, seen) = (
+                        if wanted.delete { Edit::Delete } else { Edit::of(wanted.op) },
+                        old.map(|old| old.context.clone()),
+                    );
+                    let checked = io.reference.records.applied(
+                        usize::from(place),
+                        (wanted.op, dot),
+                        edit,
+                        seen.unwrap_or_default(),
+                    );
+                    io.check(checked);
+                }
                 (Arc::new(object), dot, stamp, true)
             }
             Outcome::Duplicate { .. } => {

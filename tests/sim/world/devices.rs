@@ -29,6 +29,9 @@ impl World {
         if self.is_strong {
             return self.strong_turn(client);
         }
+        if self.has_maps && self.balance_turn(client) {
+            return;
+        }
         if self.clients[client].doing.is_some() {
             if let Some(doing) = &mut self.clients[client].doing {
                 doing.perhaps_done = true;
@@ -41,6 +44,10 @@ impl World {
         let mut doing = self.clients[client].intent(&mut self.io.rng, op, keys, self.io.tombstones);
         // Named operations of one key are few by design, and a crowd has many.
         doing.keyed &= !self.is_crowded();
+        if self.has_maps {
+            // One record of each map, so that writes meet.
+            doing.place -= doing.place % super::KEYS;
+        }
         let now = self.io.queue.now();
         if self.calm && now > crate::world::ROUGH + LAST_READS {
             // Everything is well for long: each key is read once more.
@@ -48,6 +55,9 @@ impl World {
                 Some(place) => (doing.place, doing.intent, doing.basis) = (place, Intent::Read, None),
                 None => return,
             }
+        }
+        if self.has_maps {
+            (doing.place, doing.basis) = (doing.place % super::balances::FIRST, None);
         }
         if self.is_left_alone(doing.place) {
             (doing.intent, doing.basis) = (Intent::Read, None);
@@ -121,6 +131,7 @@ impl World {
         if doing.tries >= TRIES || doing.perhaps_done && !doing.keyed && !matches!(doing.intent, Intent::Read) {
             return self.done(client);
         }
+        self.io.reference.records.may_repeat.extend(doing.perhaps_done.then_some(doing.op));
         self.ask(client);
     }
 
@@ -156,8 +167,10 @@ impl World {
         let now = self.io.queue.now();
         let (turn, device) = (word.turn(), &mut self.clients[client]);
         if let Word::Decided { turn, end } = word {
-            return if device.turn == turn {
-                self.strong_end(client, *end)
+            return match device.turn == turn {
+                true if self.has_maps => self.balance_end(client, *end),
+                true => self.strong_end(client, *end),
+                false => {}
             };
         }
         let Some(doing) = device.doing.clone().filter(|_| Some(device.turn) == turn) else { return };

@@ -102,19 +102,24 @@ impl World {
     }
 
     fn send_wish(&mut self, client: usize, mut wish: Wish) {
+        self.io.trace(|| format!("c{client} wishes for k{}: {:?}", wish.place, wish.step));
+        self.send_strong(client, wish.place, wish.operation.clone());
+        wish.tries += 1;
+        self.wishes.insert(client, wish);
+    }
+
+    /// Sends an operation to any node that runs.
+    pub(super) fn send_strong(&mut self, client: usize, place: usize, operation: Operation) {
         let hosts: Vec<usize> = (0..self.nodes.len()).filter(|host| self.io.lives[*host].1).collect();
         self.clients[client].turn += 1;
-        let (turn, place) = (self.clients[client].turn, wish.place as KeyId);
+        let (turn, place) = (self.clients[client].turn, place as KeyId);
         if !hosts.is_empty() {
             let host = *self.io.rng.pick(&hosts);
-            self.io.trace(|| format!("c{client} asks n{} about k{place}: {:?}", host + 1, wish.step));
-            let (word, delay) =
-                (Word::Strong { client, turn, place, operation: wish.operation.clone() }, self.io.rng.within(50, 500));
+            self.io.trace(|| format!("c{client} asks n{} about k{place}", host + 1));
+            let (word, delay) = (Word::Strong { client, turn, place, operation }, self.io.rng.within(50, 500));
             self.io.queue.after(delay, Event::Word { to: host, life: self.io.lives[host].0, word });
         }
         self.io.queue.after(PATIENCE, Event::Client { client, turn });
-        wish.tries += 1;
-        self.wishes.insert(client, wish);
     }
 
     pub(super) fn strong_end(&mut self, client: usize, end: End) {

@@ -175,6 +175,7 @@ async fn digests_of(node: &Node, to: NodeId, partition: PartitionId) -> Option<B
             | Response::Sink(_)
             | Response::Votes(_)
             | Response::Decided(_)
+            | Response::Index(_)
             | Response::Task(_) => return None,
         }
     }

@@ -183,6 +183,7 @@ impl Node {
                 | Response::Sink(_)
                 | Response::Votes(_)
                 | Response::Decided(_)
+                | Response::Index(_)
                 | Response::Task(_) => {
                     // The next try has to go higher than one that came to nothing.
                     node.0.store.raise_floor(partition, answer.floor);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use ringfort_proto::control::schemas::SchemaCommand;
 
 use crate::access::Caller;
 use crate::cluster::view::draw;
@@ -125,9 +126,18 @@ impl Claim {
             }
         }
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns, fence_floor } in heads {
+        for BucketHead { name, definition, columns, fence_floor, strong_fields, indexes } in heads {
             self.check(Some(&name)).await?;
-            backups.control.order(caller, Command::PutBucket { name: name.clone(), definition }).await?;
+            let create = if strong_fields.is_empty() {
+                Command::PutBucket { name: name.clone(), definition }
+            } else {
+                Command::Schema(SchemaCommand::PutMap { name: name.clone(), definition, strong: strong_fields })
+            };
+            backups.control.order(caller, create).await?;
+            for (called, index) in indexes {
+                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: called, index };
+                backups.control.order(caller, Command::Schema(create)).await?;
+            }
             if let Some(saved) = fence_floor {
                 let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
                 backups.control.order(caller, Command::RaiseFences { register: name.clone(), floor }).await?;

@@ -13,11 +13,13 @@
 //! Whoever reads one gets to the last line or does not trust it.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::io::{BufRead, BufReader, Read, Write};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use ringfort_proto::kv::index;
 use serde::{Deserialize, Serialize};
 
 use crate::documents::backup::SavedVersion;
@@ -96,6 +98,11 @@ pub struct BucketHead {
     /// Of a register: see `proto::register`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_floor: Option<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub strong_fields: BTreeSet<String>,
+    /// A restore builds their rows again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: BTreeMap<String, index::Definition>,
 }
 
 /// The last line.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use ringfort_proto::kv::bucket::Kind;
 
 use crate::cluster::handle::Forwarding;
 use crate::cluster::view::{Lane, NotAnswered, View, Waiting, now_ms};
@@ -45,6 +46,7 @@ impl Keys {
         let owners = self.0.cluster.nearest(view.assignment(place.partition()).write_owners(known.numbers).collect());
         let forwarding = self.0.cluster.begin_forward();
         let core = Forward::new(owners, now_ms(), wanted.deadline_ms);
+        let core = if known.kind == Kind::Map { core.once() } else { core };
         Run { kv: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }
             .run()
             .await

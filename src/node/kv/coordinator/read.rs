@@ -305,6 +305,7 @@ impl Run {
                 | Response::Sink(_)
                 | Response::Votes(_)
                 | Response::Decided(_)
+                | Response::Index(_)
                 | Response::Task(_) => read::Input::Refused,
             };
             OwnerAnswer::Owner(to, input)

@@ -11,6 +11,7 @@ use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::coordinator::read::Level;
 use crate::kv::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
+use crate::kv::maps::OPTIONAL_QUORUM_MS;
 use crate::kv::mint::{Minted, Rule, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
@@ -66,16 +67,27 @@ impl Keys {
         let is_needed = misses_seen || update.condition != Condition::None;
         let is_wanted = match update.kind {
             Kind::Siblings => names_nothing,
+            Kind::Map => true,
             Kind::Lww | Kind::Strong | Kind::Register => update.keyed,
         };
         if !is_needed && !is_wanted {
             return Ok(());
         }
+        // Where a write to a map needs as many owners as a read, a minority refuses it here, before it has any effect.
+        let numbers =
+            self.view().bucket(place.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
+        let (is_needed, deadline_ms) = match numbers {
+            None => (is_needed, wanted.deadline_ms),
+            Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline_ms),
+            Some(_) if self.lacks_read_quorum(place) => return Ok(()),
+            Some(_) => (false, now_ms() + OPTIONAL_QUORUM_MS),
+        };
         loop {
             let floor = self.0.store.floor(place.partition());
-            let found = match Box::pin(self.read_object(place, Level::default(), wanted.deadline_ms)).await {
+            let found = match Box::pin(self.read_object(place, Level::default(), deadline_ms)).await {
                 // A bucket may need fewer owners for a write than for a read. What is not known here stays beside the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
+                Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
                 found => found?,
             };
             let Some(object) = found else { return Ok(()) };

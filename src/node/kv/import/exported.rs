@@ -8,6 +8,7 @@
 //! ```
 //! The first line also has the definition of its bucket, as `"bucket"`, where that is not the usual one.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -44,7 +45,16 @@ struct Line<'a> {
     #[serde(borrow, default, skip_serializing_if = "Vec::is_empty")]
     siblings: Vec<Line<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    bucket: Option<Definition>,
+    bucket: Option<Origin>,
+}
+
+/// The bucket that an export was made of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    #[serde(flatten)]
+    pub definition: Definition,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub strong_fields: BTreeSet<String>,
 }
 
 /// `null` is a value, not the lack of one.
@@ -53,13 +63,7 @@ fn also_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
 }
 
 /// Writes the live values of a key; nothing where there are none.
-pub fn write(
-    key: &Key,
-    live: &[&Sibling],
-    now_ms: u64,
-    bucket: Option<&Definition>,
-    to: &mut Vec<u8>,
-) -> io::Result<()> {
+pub fn write(key: &Key, live: &[&Sibling], now_ms: u64, bucket: Option<&Origin>, to: &mut Vec<u8>) -> io::Result<()> {
     let mut values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
     let texts: Vec<_> = values.iter_mut().map(|(sibling, (kind, body))| one_line(sibling, kind, &body.0)).collect();
     let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {
@@ -115,7 +119,7 @@ pub fn check_first(text: &[u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// Where it is, and what is wrong.
-pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Definition>), Wrong> {
+pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> {
     let wrong = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text)
         .map_err(|error| ((error.column() as u64).max(1), format!("not a line of an export: {error}")))?;

@@ -1,8 +1,12 @@
 //! Writes one row of an import or a restore. The importing thread starts many rows, and waits for each of them later.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ringfort_base::codec::Blob;
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::map::patch::Patch;
 use tokio::sync::oneshot;
 
 use crate::cluster::view::now_ms;
@@ -116,12 +120,8 @@ impl Keys {
         existing: ExistingRow,
     ) -> Result<RowWrite, NodeError> {
         let place = IndexKey::new(bucket.id, key);
-        let action = match action {
-            Action::Put { content_type, body, ttl_ms } => {
-                Action::Put { content_type, body, ttl_ms: ttl_ms.or(bucket.definition.ttl_ms) }
-            }
-            Action::Delete => Action::Delete,
-        };
+        let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
+        let action = action.living(ttl_ms);
         let update = Update {
             kind: bucket.definition.kind,
             action,
@@ -136,6 +136,14 @@ impl Keys {
         };
         let view = self.view();
         let assignment = view.assignment(place.partition());
+        if let Some((names, strong)) = view.state.strong_fields(bucket.id) {
+            return Ok(self.write_both_in_task(
+                WriteRequest::new(place, update, None),
+                names,
+                IndexKey::new(strong.id, key),
+                existing,
+            ));
+        }
         if update.kind.is_strong() {
             let condition = if existing == ExistingRow::Keep { Condition::Absent } else { Condition::None };
             let wanted = WriteRequest::new(place, Update { condition, ..update }, None);
@@ -179,6 +187,41 @@ impl Keys {
         let (kv, (tell, told)) = (self.clone(), oneshot::channel());
         worker::spawn("row of an import", async move {
             let _nobody_waits = tell.send(kv.write_row(&wanted, need).await);
+        });
+        RowWrite::InTask(told)
+    }
+
+    /// Writes a record and its strong fields, one after the other. Strong fields that the row does not have stay.
+    fn write_both_in_task(
+        &self,
+        mut wanted: WriteRequest,
+        names: &BTreeSet<String>,
+        strong: IndexKey,
+        existing: ExistingRow,
+    ) -> RowWrite {
+        let mut patch = Patch::default();
+        if let Action::Put { body, .. } = &mut wanted.update.action {
+            let merged;
+            (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
+            *body = Blob(merged.into_bytes().into());
+        }
+        let (kv, (tell, told)) = (self.clone(), oneshot::channel());
+        let write = async move {
+            let effect = kv.write_row(&wanted, Need::AskOwners(existing)).await?;
+            let there = if patch.edits.is_empty() { return Ok(effect) } else { kv.read_place(&strong, None).await? };
+            let old = there.as_ref().and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
+            if old.is_some()
+                && (existing == ExistingRow::Keep
+                    || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
+            {
+                return Ok(effect);
+            }
+            let update = Update { kind: Kind::Strong, action: Action::Patch(patch), ..wanted.update };
+            let effect = if effect == Effect::Unchanged { Effect::Changed } else { effect };
+            kv.write_row(&WriteRequest::new(strong, update, None), Need::Known(effect)).await
+        };
+        worker::spawn("row of an import", async move {
+            let _nobody_waits = tell.send(Box::pin(write).await);
         });
         RowWrite::InTask(told)
     }
@@ -232,7 +275,7 @@ fn is_there(old: &Object, action: &Action, existing: ExistingRow, now_ms: u64) -
         (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
             old_type == content_type && old_body == body
         }
-        (Content::Tombstone, _) | (_, Action::Delete) => false,
+        (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
     };
     let mut live = old.live(now_ms);
     match existing {

@@ -16,7 +16,6 @@ use crate::kv::import::{exported, layout, table};
 use ringfort_base::codec::Blob;
 use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
-use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
@@ -105,7 +104,7 @@ pub struct Rows<R> {
     /// By this the lifetimes of an export's values go.
     now_ms: u64,
     /// Of the bucket that an export was made of.
-    definition: Option<Definition>,
+    definition: Option<exported::Origin>,
     /// Lines that were skipped before JSON values, whose reader counts from 1.
     skipped: u64,
 }
@@ -167,7 +166,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// The definition of the bucket that an export was made of, once its row was read.
-    pub fn take_definition(&mut self) -> Option<Definition> {
+    pub fn take_definition(&mut self) -> Option<exported::Origin> {
         self.definition.take()
     }
 
@@ -221,7 +220,7 @@ impl<R: Read> Rows<R> {
 fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
-        Action::Delete => 0,
+        Action::Delete | Action::Patch(_) => 0,
     });
     match sizes.max() {
         Some(len) if len > VALUE_BYTES_MAX => {

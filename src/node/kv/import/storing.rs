@@ -3,6 +3,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use ringfort_base::codec::Blob;
+use ringfort_proto::control::schemas;
+use ringfort_proto::kv::map;
 use tokio::sync::mpsc;
 
 use crate::error::NodeError;
@@ -131,7 +134,13 @@ impl Storing {
             return self.list(RowError { line, column: 1, reason: format!("the value expires, but {NO_TTL}") }, text());
         }
         if values.len() == 0 {
-            return self.store(line, &key, first, self.existing);
+            return match self.fitted(first) {
+                Ok(value) => self.store(line, &key, value, self.existing),
+                Err(reason) => {
+                    self.report.rejected += 1;
+                    self.list(RowError { line, column: 1, reason }, text())
+                }
+            };
         }
         if kind != Kind::Siblings {
             self.report.rejected += 1;
@@ -155,6 +164,18 @@ impl Storing {
         // It is one row.
         (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
         Ok(())
+    }
+
+    /// A value as a map bucket would give it back, so that a second import finds it unchanged.
+    fn fitted(&self, value: Action) -> Result<Action, String> {
+        let (Kind::Map, Action::Put { body, ttl_ms, .. }) = (self.bucket.definition.kind, &value) else {
+            return Ok(value);
+        };
+        if ttl_ms.is_some() && self.kv.view().state.strong_fields(self.bucket.id).is_some() {
+            return Err(format!("the value expires, but {}", schemas::NO_TTL));
+        }
+        let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
+        Ok(Action::Put { content_type: map::JSON.to_owned(), body: Blob(json.into_bytes().into()), ttl_ms: *ttl_ms })
     }
 
     fn count(&mut self) -> Result<(), NodeError> {

@@ -28,7 +28,7 @@ impl Read for Slow<'_> {
 fn text_of(entry: &Entry) -> String {
     let values = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
-        Action::Delete => "deleted".to_owned(),
+        Action::Delete | Action::Patch(_) => "deleted".to_owned(),
     });
     format!("{}={}", entry.key.as_text().unwrap(), values.collect::<Vec<_>>().join("+"))
 }

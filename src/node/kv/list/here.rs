@@ -15,6 +15,7 @@ use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::end_of;
 use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way};
 use ringfort_proto::message::{Response, Why};
 use ringfort_store::partition::StoreError;
@@ -216,20 +217,8 @@ impl Source {
     }
 }
 
-/// The first key behind all that begin so; none where nothing is behind them.
-fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if let Some(next) = last.checked_add(1) {
-            end.push(next);
-            return Some(end);
-        }
-    }
-    None
-}
-
 /// Whether one of these partitions has changed since that version of the layout: what was read meanwhile may be a part.
-pub(super) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
+pub(crate) fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
     partitions.iter().any(|partition| view.assignment(partition).epoch > version)
 }
 

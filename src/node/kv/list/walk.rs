@@ -90,7 +90,9 @@ impl Walk {
         limit: usize,
         turn: Arc<Permit>,
     ) -> Self {
-        cut(&mut range);
+        cut(&mut range); // The merge of two records needs their items.
+        let depth =
+            if kv.view().bucket(bucket).is_some_and(|known| known.kind == Kind::Map) { Depth::Whole } else { depth };
         let (kv, without) = (kv.clone(), BTreeMap::new());
         Self { kv, bucket, range, depth, limit, run: None, settled: VecDeque::new(), without, why: None, turn }
     }
@@ -190,7 +192,7 @@ impl Walk {
         let partitions = view.state.layout.assignments();
         let rules: Vec<(PartitionId, Quorum)> =
             partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
-        let plan = match rows::plan(&rules, &self.classes(&rules), &self.without) {
+        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &self.without) {
             Ok(plan) => plan,
             Err(too_few) => return Ok(Err(too_few)),
         };
@@ -204,20 +206,6 @@ impl Walk {
         let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
         let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
         Ok(Ok(Run { view, kind: known.kind, merging, here }))
-    }
-
-    /// All owners: this node, those that answer, those that were silent. Of those that answer it begins with another one
-    /// each time, so that not all lists are made by the same.
-    fn classes(&self, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
-        let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
-        let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == self.kv.me());
-        let (silent, mut loud): (Vec<_>, Vec<_>) =
-            others.into_iter().partition(|owner| self.kv.0.cluster.is_silent(*owner));
-        if loud.len() > 1 {
-            let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
-            loud.rotate_left(first);
-        }
-        [mine, loud, silent]
     }
 
     async fn hear(&self, run: &mut Run, until_ms: u64) -> Vec<(NodeId, OwnerRows)> {
@@ -355,4 +343,17 @@ fn cut(range: &mut Range) {
             range.after.push(0);
         }
     }
+}
+
+/// All owners: this node, those that answer, those that were silent. Of those that answer it begins with another one
+/// each time, so that not all lists are made by the same.
+pub(crate) fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
+    let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
+    let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
+    let (silent, mut loud): (Vec<_>, Vec<_>) = others.into_iter().partition(|owner| kv.0.cluster.is_silent(*owner));
+    if loud.len() > 1 {
+        let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
+        loud.rotate_left(first);
+    }
+    [mine, loud, silent]
 }

@@ -90,6 +90,8 @@ pub enum Code {
     SinkParked,
     /// A program saved an id of a register under an old fence.
     SavesFenced,
+    /// A machine cannot build or keep its indexes on fields.
+    IndexFailing,
     /// The change log has reached its limit.
     LogFull,
     /// A new release failed on a node.
@@ -99,7 +101,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 45] = [
+pub const CODES: [Code; 46] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -142,6 +144,7 @@ pub const CODES: [Code; 45] = [
     Code::SinkBehind,
     Code::SinkParked,
     Code::SavesFenced,
+    Code::IndexFailing,
     Code::LogFull,
     Code::UpdateFailed,
     Code::LogDropped,
@@ -339,6 +342,9 @@ impl Code {
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
             Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
+            Self::IndexFailing => {
+                warning(45, "index_failing", "cannot build its indexes on fields").patience_ms(15_000, 0)
+            }
             Self::SavesFenced => warning(44, "saves_fenced", "refused a save from a program that had lost its id"),
             Self::LogFull => critical(41, "log_full", "refuses writes because its change log is full"),
             Self::SiteFailing => warning(42, "site_failing", "cannot exchange changes with its second site"),

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Context, Dot};
+use crate::kv::map;
+use crate::kv::map::patch::Fault;
 use crate::kv::object::merge::{KEYED_OPS_MAX, copies, is_keyed, is_random, keep_latest};
 use crate::kv::object::{
     Action, Basis, Condition, Content, Memory, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
@@ -58,14 +60,22 @@ pub enum Refusal {
     TooManyOps,
     #[error("this key has {SIBLINGS_MAX} concurrent values; read them, merge them, and write with their context")]
     TooManySiblings,
+    #[error("a map bucket takes no condition, because its writes merge; use `least` or `most` on a strong field")]
+    ConditionOnMap,
+    /// `edit` is a place in the patch, where one edit is to blame.
+    #[error("{fault}")]
+    Field { edit: Option<u16>, fault: Fault },
 }
 
 /// Applies an update to what is stored. Pure: the same arguments give the same outcome.
 #[must_use]
 pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome {
-    let digest = digest(update);
     let empty = Object::default();
     let old = old.unwrap_or(&empty);
+    if update.kind == Kind::Map {
+        return map::apply(old, update, mint);
+    }
+    let digest = digest(update);
     if let Some(seen) = old.ops.iter().find(|seen| seen.id == update.op && mint.memory.holds(seen)) {
         return repeat(seen, digest);
     }
@@ -157,7 +167,7 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {
-        Kind::Lww | Kind::Strong | Kind::Register => Vec::new(),
+        Kind::Lww | Kind::Strong | Kind::Register | Kind::Map => Vec::new(),
         Kind::Siblings => {
             let is_read = |sibling: &&Sibling| copies(&old.ops, sibling.dot).iter().any(|dot| read.covers(*dot));
             old.siblings.iter().filter(|sibling| !is_read(sibling)).cloned().collect()
@@ -172,7 +182,7 @@ pub fn written(update: &Update, dot: Dot, stamp: Stamp, now_ms: u64) -> Sibling 
         Action::Put { content_type, body, ttl_ms } => {
             (Content::Value { content_type: content_type.clone(), body: body.clone() }, *ttl_ms)
         }
-        Action::Delete => (Content::Tombstone, None),
+        Action::Delete | Action::Patch(_) => (Content::Tombstone, None),
     };
     Sibling { dot, stamp, expires_ms: ttl_ms.map(|ttl| now_ms.saturating_add(ttl)), content }
 }
@@ -209,7 +219,7 @@ fn remembered(old: &Object, update: &Update, memory: Memory, new: Option<SeenOp>
 }
 
 /// Tells a repeated request from another one under the same id.
-fn digest(update: &Update) -> u64 {
+pub(crate) fn digest(update: &Update) -> u64 {
     if !update.keyed {
         // A random id is never reused by anyone but us: no need to hash a megabyte.
         return 0;
@@ -225,5 +235,6 @@ pub(crate) fn digest_of(action: &Action) -> u64 {
             checksum::sha256_u64(&[b"put", &ttl, &len, content_type.as_bytes(), &body.0])
         }
         Action::Delete => checksum::sha256_u64(&[b"delete"]),
+        Action::Patch(patch) => checksum::sha256_u64(&[b"patch", &postcard::to_stdvec(patch).unwrap_or_default()]),
     }
 }

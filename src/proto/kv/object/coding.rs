@@ -31,6 +31,14 @@ pub fn split(stored: &str) -> (&str, &str) {
     stored.split_once('\n').unwrap_or((stored, ""))
 }
 
+/// Whether a value of this type is shown as JSON where it parses. Whoever sends JSON with curl's `-d` names a form.
+#[must_use]
+pub fn may_be_json(content_type: &str) -> bool {
+    content_type.is_empty()
+        || content_type.to_ascii_lowercase().contains("json")
+        || content_type.ends_with("urlencoded")
+}
+
 #[cfg(test)]
 mod tests {
     use super::{BadCoding, join, split};

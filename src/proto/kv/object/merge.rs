@@ -8,6 +8,7 @@
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
+use crate::kv::map;
 use crate::kv::object::{Object, SeenOp, Sibling};
 use crate::kv::strong::cell;
 use crate::mutant::Mutant;
@@ -26,6 +27,9 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     if a == b {
         return a.clone();
     }
+    if kind == Kind::Map {
+        return map::merge(a, b);
+    }
     let mut context = a.context.clone();
     context.merge(&b.context);
     let ops = operations(a, b);
@@ -37,7 +41,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()
         }
         Kind::Strong | Kind::Register => return cell::merge(a, b),
-        Kind::Siblings => concurrent(a, b, &ops),
+        Kind::Siblings | Kind::Map => concurrent(a, b, &ops),
     };
     if Mutant::MergeDropsASibling.is_on() {
         siblings.truncate(1);

@@ -1,9 +1,11 @@
 //! What a request does to the state of a strong key, and how a state remembers which proposals and requests took effect.
 
+use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
 
 use super::cell::{Ballot, State};
 use crate::kv::causal::{Context, Dot};
+use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
 use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
 use crate::mutant::Mutant;
@@ -131,13 +133,23 @@ impl State {
         if !holds {
             return (Outcome::Refused(Refusal::ConditionFailed, present), false);
         }
-        self.value = match action {
-            Action::Put { content_type, body, .. } => {
-                let content = Content::Value { content_type: content_type.clone(), body: body.clone() };
-                Some(Sibling { dot, stamp, expires_ms: None, content })
-            }
+        let value = match action {
+            Action::Put { content_type, body, .. } => Some((content_type.clone(), body.clone())),
             Action::Delete => None,
+            Action::Patch(patch) => {
+                let old = self.value.as_ref().and_then(|value| Some(&*value.live(0)?.1.0));
+                match map::patch_plain(old, patch) {
+                    Ok(json) => json.map(|json| (map::JSON.to_owned(), Blob(json.into_bytes().into()))),
+                    Err(refusal) => return (Outcome::Refused(refusal, present), false),
+                }
+            }
         };
+        self.value = value.map(|(content_type, body)| Sibling {
+            dot,
+            stamp,
+            expires_ms: None,
+            content: Content::Value { content_type, body },
+        });
         let until_ms = keeping.memory.now_ms.saturating_add(keeping.name_ms);
         self.ops.extend(name.map(|id| SeenOp { id, dot, stamp, digest, until_ms, answer: Some(Context::new()) }));
         (Outcome::Written { dot, stamp }, true)

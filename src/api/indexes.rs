@@ -1,0 +1,98 @@
+//! `/v1/buckets/{bucket}/indexes`: the indexes on fields. `lists` queries them.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::{Extension, Json, routing};
+use ringfort_http::body;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::indexes::IndexView;
+use ringfort_proto::access::scope::Need;
+use serde_json::{Value, json};
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+
+const ALL: &str = "/v1/buckets/{name}/indexes";
+const ONE: &str = "/v1/buckets/{name}/indexes/{index}";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("GET", ALL, Need::ReadData, "The indexes of a bucket", || routing::get(list))
+                .touching(Touches::Definition),
+            || describe_read("Indexes"),
+        ),
+        Endpoint::new(
+            Route::new("GET", ONE, Need::ReadData, "One index, and how far it is built", || routing::get(show))
+                .touching(Touches::Definition),
+            || describe_read("Index"),
+        ),
+        Endpoint::new(
+            Route::new("PUT", ONE, Need::Data, "Make or replace an index; it is built in the background", || {
+                routing::put(define)
+            }),
+            || describe::made("IndexDefinition", "Index", json!({ "field": "/country", "type": "text" })),
+        ),
+        Endpoint::new(
+            Route::new("DELETE", ONE, Need::Data, "Remove an index; the values stay", || routing::delete(remove)),
+            describe::removed,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
+
+fn names(uri: &Uri) -> Result<(String, String), Problem> {
+    Ok((path::segment(uri.path(), 2)?, path::segment(uri.path(), 4)?))
+}
+
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
+    Ok(Json(json!({ "indexes": node.indexes().views(&path::segment(uri.path(), 2)?).await? })))
+}
+
+async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
+    let (bucket, name) = names(&uri)?;
+    Ok(Json(node.indexes().view(&bucket, &name).await?))
+}
+
+async fn define(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<(StatusCode, Json<IndexView>), Problem> {
+    let ((bucket, name), definition) = (names(&uri)?, body::document(&node, &headers, body).await?);
+    let is_new = node.indexes().put(&caller, &bucket, &name, definition).await?;
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.indexes().view(&bucket, &name).await?)))
+}
+
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    let (bucket, name) = names(&uri)?;
+    node.indexes().remove(&caller, &bucket, &name).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn describe_read(schema: &'static str) -> Described {
+    describe::plain(vec![
+        (200, "With the progress of each machine", Content::Json(schema)),
+        (400, "A name is not understood", Content::Problem),
+        (404, "There is no such bucket or index", Content::Problem),
+    ])
+}
+
+const SCHEMAS: &str = r#"
+Index = { name: text, field: text, type: "text" | "number", state: "ready" | "building", percent: count,
+    machines: [{ name: text, percent: count | null, error: text | null }] }
+IndexDefinition = { field: text, type?: "text" | "number" }
+Indexes = { indexes: [Index; ..8] }
+"#;

@@ -1,0 +1,178 @@
+//! `GET /v1/kv/{bucket}`: pages of keys, in their own order or in that of an index.
+
+use axum::extract::State;
+use axum::http::Uri;
+use axum::{Json, routing};
+use ringfort_base::limits::KEY_BYTES_MAX;
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::{codec, time};
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_node::indexes::query;
+use ringfort_node::kv::list::{Bounds, Found, Listed, Range};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::index;
+use ringfort_proto::kv::index::POSITION_BYTES_MAX;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::batch::Reading;
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv;
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[Endpoint::new(
+        Route::new(
+            "GET",
+            "/v1/kv/{bucket}",
+            Need::ReadValues,
+            "List keys in byte order, or find them by an index",
+            || routing::get(list),
+        )
+        .counted_as(Operation::List)
+        .touching(Touches::Keys),
+        describe_list,
+    )],
+    schemas: SCHEMAS,
+};
+
+const PARAMETERS: [&str; 11] =
+    ["prefix", "after", "after_b64", "limit", "from", "before", "reverse", "values", "index", "equals", "starts"];
+
+#[derive(Serialize)]
+struct Page {
+    keys: Vec<Row>,
+    next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_b64: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_b64: Option<String>,
+    size: u64,
+    at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etag: Option<String>,
+    #[serde(flatten)]
+    value: Option<Reading>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    siblings: Vec<Reading>,
+}
+
+/// As text, or else as base64.
+fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
+    String::from_utf8(bytes)
+        .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
+}
+
+fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> Row {
+    let mut siblings: Vec<Reading> =
+        object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms)).collect();
+    let ((key, key_b64), value) = (spelled(key), if siblings.len() == 1 { siblings.pop() } else { None });
+    Row { key, key_b64, size, at: time::rfc3339(at_ms), etag: object.map(|it| it.etag(now_ms)), value, siblings }
+}
+
+async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem> {
+    let (bucket, query) = (path::bucket(uri.path())?, Query::parse(&uri, &PARAMETERS)?);
+    // Before the read, so that no value ends between the read and its row.
+    let now_ms = time::wall_ms();
+    let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
+        let mut found = node.indexes().query(&bucket, &by_index(index, &query)?).await?;
+        let next = found.next.take().map(|position| codec::base64url(&position));
+        (found, (next, None))
+    } else {
+        let mut found = by_key(&node, &bucket, &query).await?;
+        let next = found.next.take().map(spelled).unwrap_or_default();
+        (found, next)
+    };
+    let keys = found.rows.into_iter().map(|(listed, object)| row(listed, object.as_deref(), now_ms)).collect();
+    Ok(Json(Page { keys, next, next_b64 }))
+}
+
+async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
+    if query.bytes("equals").or(query.bytes("starts")).is_some() {
+        return Err(Problem::bad_request(
+            "bad_parameter",
+            "`equals` and `starts` need an `index`; for keys use `prefix`",
+        ));
+    }
+    let (mut range, limit) = kv::range(query)?;
+    if query.flag("reverse")? {
+        let after = if range.after.is_empty() { vec![u8::MAX; KEY_BYTES_MAX + 1] } else { range.after };
+        range = Range { after, way: Way::Back, ..range };
+    }
+    let [from, before] = ["from", "before"].map(|name| query.bytes(name).map(<[u8]>::to_vec));
+    Ok(node.keys().list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
+}
+
+fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
+    let no_cursor =
+        || Problem::bad_request("bad_parameter", "with an `index`, `after` is the `next` of the page before");
+    let cursor =
+        |text| codec::from_base64url(text).filter(|it| it.len() <= POSITION_BYTES_MAX && index::key_of(it).is_some());
+    let after = query
+        .text("after")?
+        .filter(|text| !text.is_empty())
+        .map(|text| cursor(text).ok_or_else(no_cursor))
+        .transpose()?;
+    if query.bytes("after_b64").is_some() {
+        return Err(no_cursor());
+    }
+    let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
+    Ok(query::Query {
+        index: index.to_owned(),
+        equals: text("equals")?,
+        starts: text("starts")?,
+        from: text("from")?,
+        before: text("before")?,
+        prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
+        after,
+        reverse: query.flag("reverse")?,
+        limit: kv::limit(query, LIST_PAGE_MAX)?,
+        with_values: query.flag("values")?,
+    })
+}
+
+fn describe_list() -> Described {
+    let (mut described, text, flag) =
+        (kv::describe_list(), || describe::text(KEY_BYTES_MAX), || json!({ "enum": ["true", "false"] }));
+    described.parameters.extend([
+        describe::query("from", "Only keys from this one on; with `index`, values", text(), "EDDA"),
+        describe::query("before", "Only keys before this one; with `index`, values", text(), "EDDZ"),
+        describe::query("reverse", "Begin with the last", flag(), "false"),
+        describe::query("values", "Add the values; a page then ends after 4 MiB of them", flag(), "true"),
+        describe::query(
+            "index",
+            "Find keys by this index, in the order of its values. `after` is then a `next`",
+            text(),
+            "country",
+        ),
+        describe::query("equals", "With `index`: only this value", text(), "DE"),
+        describe::query("starts", "With an `index` of texts: only values that begin so", text(), "D"),
+    ]);
+    described.responses.retain(|(status, ..)| *status != 404);
+    described.responses.extend([
+        (404, "There is no such bucket or index", Content::Problem),
+        (422, "The index holds numbers, and a condition is none", Content::Problem),
+    ]);
+    described
+}
+
+const SCHEMAS: &str = r"
+ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64, etag?: text, content_type?: text,
+    content_encoding?: text, value?: any, text?: text, value_b64?: base64, siblings?: [ListedValue] }; ..1000],
+    next: text | null, next_b64?: base64 }
+ListedValue = { content_type: text, content_encoding?: text, value?: any, text?: text, value_b64?: base64 }
+";

@@ -1,0 +1,102 @@
+//! `PATCH /v1/kv/{bucket}/{key}`: changes fields of a record in a `map` bucket.
+
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::response::IntoResponse;
+use axum::{Json, routing};
+use futures_util::FutureExt;
+use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_http::body;
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_node::diagnostics::telemetry::Operation;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::Receipt;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::map::patch::Patch;
+use ringfort_proto::kv::object::Action;
+use serde_json::json;
+
+use crate::describe::{self, Content, Described};
+use crate::endpoint::{Endpoint, Routes};
+use crate::kv::{self, KV_EMPTY, KV_KEY, WRITE_PARAMETERS};
+use crate::schema;
+
+const MERGE_PATCH: &str = "application/merge-patch+json";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new("PATCH", KV_KEY, Need::WriteValues, "Change fields of a record in a map bucket", || {
+                routing::patch(patch)
+            })
+            .counted_as(Operation::Put)
+            .touching(Touches::Key)
+            .answered_by(|node, request| Box::pin(patch(State(node), request).map(IntoResponse::into_response))),
+            describe_patch,
+        ),
+        Endpoint::new(
+            Route::new("PATCH", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::patch(patch))
+                .counted_as(Operation::Put)
+                .touching(Touches::Nothing),
+            Described::default,
+        ),
+    ],
+    schemas: SCHEMAS,
+};
+
+/// Any other type means operations, because curl's `-d` names a form.
+pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
+    let patch = match content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
+        MERGE_PATCH => Patch::of_merge_patch(body),
+        "application/json-patch+json" => {
+            Err(format!("JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}"))
+        }
+        _ => Patch::of_operations(body),
+    };
+    Ok(Action::Patch(patch.map_err(NodeError::BadPatch)?))
+}
+
+async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
+    let (parts, body) = request.into_parts();
+    let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
+    let options = kv::options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let action = action(kv::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
+    Ok(Json(node.keys().put(&bucket, key, action, options).await?))
+}
+
+fn describe_patch() -> Described {
+    let operations = json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
+    let contents = [
+        ("application/json", schema::reference("RecordPatch"), operations),
+        (MERGE_PATCH, schema::of("{ *: any }"), json!({ "name": "Ann", "nickname": null })),
+    ];
+    let (mut parameters, mut responses) = (kv::write_parameters(), kv::written());
+    parameters.retain(|parameter| !parameter["name"].as_str().is_some_and(|name| name.starts_with("If-")));
+    responses.retain(|(status, ..)| ![200, 409, 412, 422, 428, 429].contains(status));
+    responses.extend([
+        (200, "On disk", Content::Json("Receipt")),
+        (
+            409,
+            "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
+            Content::Problem,
+        ),
+        (
+            422,
+            "The patch is not one, or does not fit the bucket, a field's type or a limit; nothing was changed",
+            Content::Problem,
+        ),
+    ]);
+    Described { parameters, body: describe::body(true, &contents), responses }
+}
+
+const SCHEMAS: &str = r"
+RecordPatch = { *: FieldOperation }
+FieldOperation = { add?: integer, least?: integer, most?: integer, put?: [any; ..1000], remove?: [any; ..1000] | true, set?: any,
+    *: FieldOperation }
+";

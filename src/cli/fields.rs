@@ -1,0 +1,116 @@
+//! The commands of `ringfort kv` that change fields of a record.
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
+
+use crate::client::{Client, full};
+use crate::kv;
+use crate::output::Done;
+
+#[derive(Subcommand, Debug)]
+pub enum FieldCommand {
+    /// Add to a counter of a record in a `map` bucket
+    Add {
+        #[command(flatten)]
+        field: Field,
+        /// A whole number, which may be negative
+        #[arg(default_value_t = 1, allow_negative_numbers = true)]
+        amount: i64,
+        /// Refuse if the result would be lower; only for a strong field
+        #[arg(long, allow_negative_numbers = true)]
+        least: Option<i64>,
+        /// Refuse if the result would be higher; only for a strong field
+        #[arg(long, allow_negative_numbers = true)]
+        most: Option<i64>,
+    },
+    /// Put texts into a set
+    Tag(Tags),
+    /// Take texts out of a set
+    Untag(Tags),
+    /// Set a field
+    Set {
+        #[command(flatten)]
+        field: Field,
+        /// JSON such as 5 or true; anything else is a text
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+        /// Store a text, also if it looks like JSON
+        #[arg(long)]
+        text: bool,
+    },
+    /// Remove a field
+    Unset(Field),
+    /// Change several fields at once
+    Patch {
+        #[command(flatten)]
+        record: Record,
+        /// Such as {"visits":{"add":1}}; read from standard input where it is missing or `-`
+        patch: Option<String>,
+        /// It is a JSON merge patch, such as {"name":"Ann","nickname":null}
+        #[arg(long)]
+        merge: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Record {
+    /// The bucket
+    bucket: String,
+    /// The key
+    key: String,
+    /// Give the same one to each retry, so that it counts once
+    #[arg(long, value_name = "ID")]
+    idempotency_key: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct Field {
+    #[command(flatten)]
+    record: Record,
+    /// Its name, or a JSON pointer such as /address/city
+    field: String,
+}
+
+#[derive(Args, Debug)]
+pub struct Tags {
+    #[command(flatten)]
+    field: Field,
+    /// One or more
+    #[arg(required = true)]
+    texts: Vec<String>,
+}
+
+impl Field {
+    fn patch(&self, operation: impl std::fmt::Display) -> (&Record, Vec<u8>) {
+        (&self.record, format!("{{{}:{operation}}}", json!(self.field)).into_bytes())
+    }
+}
+
+/// # Errors
+/// Of the node or the way to it.
+pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done {
+    let (record, patch) = match command {
+        FieldCommand::Add { field, amount, least, most } => {
+            let words = [("add", Some(*amount)), ("least", *least), ("most", *most)];
+            let given = words.into_iter().filter_map(|(word, number)| Some((word.to_owned(), number?.into())));
+            field.patch(Value::Object(given.collect::<Map<_, _>>()))
+        }
+        FieldCommand::Tag(Tags { field, texts }) => field.patch(json!({ "put": texts })),
+        FieldCommand::Untag(Tags { field, texts }) => field.patch(json!({ "remove": texts })),
+        FieldCommand::Set { field, value, text: false } if serde_json::from_str::<&RawValue>(value).is_ok() => {
+            field.patch(format_args!("{{\"set\":{value}}}"))
+        }
+        FieldCommand::Set { field, value, .. } => field.patch(json!({ "set": value })),
+        FieldCommand::Unset(field) => field.patch(json!({ "remove": true })),
+        FieldCommand::Patch { record, patch, .. } => (record, kv::given(patch.as_deref())?),
+    };
+    let is_merge = matches!(command, FieldCommand::Patch { merge: true, .. });
+    let mut headers =
+        vec![("content-type", if is_merge { "application/merge-patch+json" } else { "application/json" })];
+    headers.extend(record.idempotency_key.as_deref().map(|id| ("idempotency-key", id)));
+    let answer = client.send(Method::PATCH, &kv::path(&record.bucket, &record.key), &headers, full(patch)).await?;
+    kv::told(&answer.json().await?, "changed", as_json);
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! `ringfort kv ls` and `ringfort kv find`.
+
+use clap::Args;
+use hyper::Method;
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_proto::diagnostics::logline::text::one_line;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use crate::client::{Client, escape, full};
+use crate::output::{self, Done, Failure};
+
+#[derive(Args, Debug)]
+pub struct ListArguments {
+    /// The bucket
+    bucket: String,
+    /// Only keys that begin so
+    #[arg(long, default_value = "")]
+    prefix: String,
+    /// Only from this one on
+    #[arg(long, allow_negative_numbers = true)]
+    from: Option<String>,
+    /// Only before this one
+    #[arg(long, allow_negative_numbers = true)]
+    before: Option<String>,
+    /// Begin with the last
+    #[arg(long)]
+    reverse: bool,
+    /// Print each value behind its key and a tab
+    #[arg(long)]
+    values: bool,
+    /// Stop after so many keys
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<usize>,
+}
+
+#[derive(Args, Debug)]
+pub struct FindArguments {
+    #[command(flatten)]
+    list: ListArguments,
+    /// The name of the index
+    index: String,
+    /// Only this value; the same as --equals
+    #[arg(conflicts_with = "equals", allow_negative_numbers = true)]
+    value: Option<String>,
+    /// Only this value
+    #[arg(long, allow_negative_numbers = true)]
+    equals: Option<String>,
+    /// Only values that begin so
+    #[arg(long)]
+    starts: Option<String>,
+}
+
+/// Rows stay as they came, so that numbers keep their digits.
+#[derive(Deserialize)]
+struct Page {
+    keys: Vec<Box<RawValue>>,
+    next: Option<String>,
+    next_b64: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Row {
+    key: String,
+    value: Option<Box<RawValue>>,
+    text: Option<String>,
+}
+
+fn print(row: &RawValue, with_value: bool, as_json: bool) {
+    let flat = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
+    match serde_json::from_str::<Row>(row.get()).ok().filter(|_| !as_json) {
+        Some(Row { key, .. }) if !with_value => output::line(one_line(&key)),
+        Some(Row { key, value: Some(value), .. }) => {
+            output::line(format_args!("{}\t{}", one_line(&key), one_line(&flat(&value))))
+        }
+        Some(Row { key, text: Some(text), .. }) => {
+            output::line(format_args!("{}\t{}", one_line(&key), one_line(&text)))
+        }
+        Some(_) | None => output::line(flat(row)),
+    }
+}
+
+async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str>)], as_json: bool) -> Done {
+    let ListArguments { bucket, prefix, from, before, reverse, values, limit } = asked;
+    let flag = |is_on: &bool| is_on.then_some("true");
+    let all = [
+        ("from", from.as_deref()),
+        ("before", before.as_deref()),
+        ("reverse", flag(reverse)),
+        ("values", flag(values)),
+    ];
+    let given =
+        all.iter().chain(more).filter_map(|(name, text)| Some(format!("&{name}={}", escape((*text)?.as_bytes()))));
+    let path = format!(
+        "/v1/kv/{}?prefix={}{}",
+        escape(bucket.as_bytes()),
+        escape(prefix.as_bytes()),
+        given.collect::<String>()
+    );
+    let (mut after, mut left) = (String::new(), limit.unwrap_or(usize::MAX));
+    while left > 0 {
+        let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
+        let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;
+        let page: Page = serde_json::from_slice(&bytes).map_err(|error| Failure::io("the list", &error.into()))?;
+        page.keys.iter().for_each(|row| print(row, *values, as_json));
+        left = left.saturating_sub(page.keys.len());
+        after = match (page.next, page.next_b64) {
+            (Some(next), _) => format!("&after={}", escape(next.as_bytes())),
+            (None, Some(next)) => format!("&after_b64={}", escape(next.as_bytes())),
+            (None, None) => break,
+        };
+    }
+    Ok(())
+}
+
+/// # Errors
+/// Of the node or the way to it.
+pub async fn ls(client: &Client, asked: &ListArguments, as_json: bool) -> Done {
+    list(client, asked, &[], as_json).await
+}
+
+/// # Errors
+/// Of the node or the way to it.
+pub async fn find(client: &Client, asked: &FindArguments, as_json: bool) -> Done {
+    let equals = asked.equals.as_deref().or(asked.value.as_deref());
+    let more = [("index", Some(asked.index.as_str())), ("equals", equals), ("starts", asked.starts.as_deref())];
+    list(client, &asked.list, &more, as_json).await
+}

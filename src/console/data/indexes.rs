@@ -1,0 +1,89 @@
+//! `/data/{bucket}/indexes`: the indexes of a bucket, how far they are built, and a form for another.
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::Uri;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::indexes::IndexView;
+use ringfort_proto::control::schemas;
+use ringfort_proto::kv::index::{Definition, Type};
+
+use crate::data::find::{self, Column};
+use crate::form::Form;
+use crate::form::SMALL_BYTES_MAX;
+use crate::page::{self, Answer, Page, Section, Visit};
+use crate::{data, show};
+
+pub const PATH: &str = "/data/{bucket}/indexes";
+pub const REMOVE: &str = "/data/{bucket}/indexes/remove";
+
+#[derive(Template)]
+#[template(path = "data/indexes.html")]
+struct Indexes {
+    page: Page,
+    bucket: String,
+    url: String,
+    indexes: Vec<IndexView>,
+    columns: Vec<Column>,
+    /// What was typed, and why it was refused.
+    form: Form,
+    wrong: Option<String>,
+    done: &'static str,
+}
+
+impl Indexes {
+    async fn of(node: &Node, visit: &Visit, bucket: String) -> Result<Self, NodeError> {
+        Ok(Self {
+            page: Page::new(node, visit, Section::Data, format!("Indexes of {bucket}")),
+            url: data::bucket_url(&bucket),
+            indexes: node.indexes().views(&bucket).await?,
+            columns: find::columns(node, &bucket).await?,
+            bucket,
+            form: Form::default(),
+            wrong: None,
+            done: "",
+        })
+    }
+
+    fn is_building(&self) -> bool {
+        self.indexes.iter().any(|index| index.percent < 100)
+    }
+
+    fn search_url(&self, index: &IndexView) -> String {
+        format!("{}?column={}", self.url, data::escape(index.definition.field.as_bytes()))
+    }
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let done = page::done(&uri, &[("made", "The index is created."), ("removed", "The index is removed.")])?;
+    page::render(&Indexes { done, ..Indexes::of(&node, &visit, data::bucket_of(&uri)?).await? })
+}
+
+async fn read(node: &Node, request: Request) -> Result<(String, Form), Problem> {
+    let (parts, body) = request.into_parts();
+    Ok((data::bucket_of(&parts.uri)?, Form::read(node, &parts.headers, body, SMALL_BYTES_MAX).await?))
+}
+
+pub async fn create(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (bucket, form) = read(&node, request).await?;
+    let of_type = if form.text("type") == "number" { Type::Number } else { Type::Text };
+    let field = form.text("field").trim().to_owned();
+    let name = Some(form.text("name").trim().to_owned()).filter(|name| !name.is_empty());
+    let name = name.unwrap_or_else(|| schemas::name_for(&field));
+    match node.indexes().put(&visit.caller, &bucket, &name, Definition { field, of_type }).await {
+        Ok(_) => Ok(page::see_other(&format!("{}/indexes?done=made", data::bucket_url(&bucket)))),
+        Err(error) => {
+            let problem = Problem::from(error);
+            let wrong = Some(show::sentence(&problem.detail));
+            page::render_refused(&problem, &Indexes { form, wrong, ..Indexes::of(&node, &visit, bucket).await? })
+        }
+    }
+}
+
+pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (bucket, form) = read(&node, request).await?;
+    node.indexes().remove(&visit.caller, &bucket, form.text("name")).await?;
+    Ok(page::see_other(&format!("{}/indexes?done=removed", data::bucket_url(&bucket))))
+}

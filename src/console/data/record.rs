@@ -1,0 +1,191 @@
+//! `/data/{bucket}/fields`: edits a record of a map field by field, so that what others change meanwhile stays.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use askama::Template;
+use axum::extract::{Request, State};
+use axum::http::Uri;
+use ringfort_base::{rng, time};
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::kv::requests::{ReadOptions, Value, WriteOptions};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::map::patch::Patch;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::pointer;
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use crate::data::keys::bytes_in_html;
+use crate::data::value::Notice;
+use crate::form::Form;
+use crate::page::{self, Answer, Page, Section, Visit};
+use crate::{data, show};
+
+pub const PATH: &str = "/data/{bucket}/fields";
+const FORM_BYTES_MAX: usize = 64 * 1024;
+/// Of the rows of one page. The last form reaches any other field by its name.
+const ROWS_BYTES_MAX: usize = 48 * 1024;
+const ROW_BYTES: usize = 700;
+/// A longer value is shown in part, and can only be replaced.
+const VALUE_BYTES_MAX: usize = 500;
+
+#[derive(Template)]
+#[template(path = "data/record.html")]
+struct Record {
+    page: Page,
+    bucket: String,
+    bucket_url: String,
+    key: String,
+    key_url: String,
+    rows: Vec<Row>,
+    /// Fields for which the page has no room.
+    left_out: u64,
+    notice: Option<Notice>,
+    /// Makes a form that is sent twice count once.
+    visit_id: u64,
+    /// What was refused.
+    typed: Form,
+}
+
+struct Row {
+    pointer: String,
+    name: String,
+    /// `counter`, `set`, `text` or `json`.
+    kind: &'static str,
+    shown: String,
+    /// What an input can hold and give back unchanged.
+    editable: String,
+    is_strong: bool,
+}
+
+fn collect(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<Row>) {
+    let members = serde_json::from_str::<BTreeMap<String, &RawValue>>(json).unwrap_or_default();
+    if !members.is_empty() || path.is_empty() {
+        return members
+            .into_iter()
+            .for_each(|(name, value)| collect(&[path, &[name]].concat(), value.get(), strong, rows));
+    }
+    let text = serde_json::from_str::<String>(json).ok();
+    let value = text.as_deref().unwrap_or(json);
+    let kind = match json.parse::<i128>() {
+        Ok(_) => "counter",
+        Err(_) if json.starts_with('[') => "set",
+        Err(_) if text.is_some() => "text",
+        Err(_) => "json",
+    };
+    let is_editable =
+        ["text", "json"].contains(&kind) && value.len() <= VALUE_BYTES_MAX && !value.contains(char::is_control);
+    rows.push(Row {
+        pointer: pointer::join(path),
+        name: data::shown_short(path.join("/").as_bytes()),
+        kind,
+        shown: data::shown_within(value.as_bytes(), VALUE_BYTES_MAX),
+        editable: if is_editable { value.to_owned() } else { String::new() },
+        is_strong: path.first().is_some_and(|first| strong.contains(first)),
+    });
+}
+
+/// Says which strong fields a read lacks.
+#[must_use]
+pub fn unavailable(value: Option<&Value>) -> Option<Notice> {
+    let names = Some(value?.unavailable.join(", ")).filter(|names| !names.is_empty())?;
+    Some(Notice {
+        kind: "warn",
+        text: format!("Too few machines answer, so these strong fields are left out: {names}."),
+    })
+}
+
+fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
+    let query = Query::parse(uri, &["k", "done"])?;
+    Ok((data::bucket_of(uri)?, data::key_of(&query)?, query))
+}
+
+impl Record {
+    async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
+        let (value, mut rows) = (node.keys().get(&bucket, key, ReadOptions::default()).await?, Vec::new());
+        let json = value.as_ref().and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
+        let id = node.control().bucket_here(&bucket)?.id;
+        collect(
+            &[],
+            &String::from_utf8_lossy(json.map_or(&[], |json| json)),
+            &node.state().schema(id).strong,
+            &mut rows,
+        );
+        let (count, mut bytes) = (rows.len(), 0);
+        rows.retain(|row| {
+            bytes += ROW_BYTES + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
+            bytes += 5 * bytes_in_html(&row.name);
+            bytes <= ROWS_BYTES_MAX
+        });
+        Ok(Self {
+            page: Page::new(node, visit, Section::Data, data::shown_short(key.as_bytes())),
+            bucket_url: data::bucket_url(&bucket),
+            key: data::shown_short(key.as_bytes()),
+            key_url: data::key_url(&bucket, "key", key.as_bytes()),
+            bucket,
+            left_out: (count - rows.len()) as u64,
+            rows,
+            notice: unavailable(value.as_ref()),
+            visit_id: rng::nonzero_u64().unwrap_or_else(|_| time::wall_ms()),
+            typed: Form::default(),
+        })
+    }
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let (bucket, key, query) = subject(&uri)?;
+    if node.control().bucket_view(&bucket).await?.definition.kind != Kind::Map {
+        return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));
+    }
+    let mut record = Record::of(&node, &visit, bucket, &key).await?;
+    if query.bytes("done").is_some() {
+        record.notice.get_or_insert(Notice { kind: "ok", text: "Saved.".to_owned() });
+    }
+    page::render(&record)
+}
+
+/// The patch that a form means.
+fn patch(form: &Form) -> Result<Patch, String> {
+    let (value, text) = (form.text("value").trim(), json!(form.text("value")));
+    let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
+    let operation = match form.text("do") {
+        _ if form.text("field").is_empty() => return Err("name the field".to_owned()),
+        "add" => json!({ "add": value.parse::<i64>().map_err(|_none| "type a whole number to add, such as 1 or -5")? })
+            .to_string(),
+        "put" | "take" if value.is_empty() => return Err("type the element".to_owned()),
+        "put" => format!("{{\"put\":[{text}]}}"),
+        // The page cannot tell 5 from "5".
+        "take" if is_json && !value.starts_with(['[', '{', 'n']) => format!("{{\"remove\":[{text},{value}]}}"),
+        "take" => format!("{{\"remove\":[{text}]}}"),
+        "text" => format!("{{\"set\":{text}}}"),
+        "json" if is_json => format!("{{\"set\":{value}}}"),
+        "json" => return Err("this is not JSON; set it as a text instead".to_owned()),
+        "remove" => json!({ "remove": true }).to_string(),
+        _ => return Err("choose what to do with the field".to_owned()),
+    };
+    Patch::of_operations(format!("{{{}:{operation}}}", json!(form.text("field"))).as_bytes())
+}
+
+pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let ((bucket, key, _), form) =
+        (subject(&parts.uri)?, Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?);
+    let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
+    let options =
+        WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };
+    let written = async {
+        let patch = patch(&form).map_err(NodeError::BadPatch)?;
+        node.keys().put(&bucket, key.clone(), Action::Patch(patch), options).await
+    };
+    let Err(problem) = Box::pin(written).await.map_err(Problem::from) else {
+        node.note_edit(&visit.caller, &bucket, &key).await;
+        return Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))));
+    };
+    let notice = Some(Notice { kind: "bad", text: show::sentence(&problem.detail) });
+    page::render_refused(&problem, &Record { notice, typed: form, ..Record::of(&node, &visit, bucket, &key).await? })
+}

@@ -1,0 +1,94 @@
+//! Walks a bucket as its users see it: each record of a map together with its strong fields, which lie in another bucket.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ringfort_base::id::BucketId;
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::rows::{Depth, Entry, Way};
+
+use super::Range;
+use super::walk::{Ready, Walk};
+use crate::error::NodeError;
+use crate::kv::Keys;
+use crate::kv::admission::Permit;
+
+pub(crate) struct Joined {
+    main: Side,
+    strong: Option<Box<(Side, BTreeSet<String>)>>,
+    way: Way,
+}
+
+struct Side {
+    walk: Walk,
+    next: Ready,
+}
+
+impl Side {
+    /// False if it must be filled first.
+    fn peek(&mut self) -> bool {
+        if matches!(self.next, Ready::Wanting) {
+            self.next = self.walk.ready();
+        }
+        !matches!(self.next, Ready::Wanting)
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        if let Ready::Entry(entry) = &self.next { Some(entry.key()) } else { None }
+    }
+
+    fn take(&mut self, key: &[u8]) -> Option<Box<Entry>> {
+        self.key().filter(|own| *own == key)?;
+        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::Wanting) { Some(entry) } else { None }
+    }
+}
+
+impl Joined {
+    pub(crate) fn new(
+        kv: &Keys,
+        bucket: BucketId,
+        range: Range,
+        depth: Depth,
+        limit: usize,
+        turn: Arc<Permit>,
+    ) -> Self {
+        let side = |bucket, depth| Side {
+            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn)),
+            next: Ready::Wanting,
+        };
+        let view = kv.view();
+        let strong = view.state.strong_fields(bucket);
+        let strong = strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
+        Self { main: side(bucket, depth), strong, way: range.way }
+    }
+
+    /// As [`Walk::ready`]. The place of an entry tells only its key.
+    pub(crate) fn ready(&mut self) -> Ready {
+        let Some((strong, names)) = self.strong.as_deref_mut() else { return self.main.walk.ready() };
+        if !self.main.peek() || !strong.peek() {
+            return Ready::Wanting;
+        }
+        let keys = self.main.key().into_iter().chain(strong.key());
+        let first =
+            keys.reduce(|one, other| if self.way.is_before(other, one) { other } else { one }).map(<[u8]>::to_vec);
+        let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
+        let Some(place): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.place) else {
+            return Ready::End;
+        };
+        let [merged, strong] = parts.each_ref().map(|part| part.as_ref().map(|entry| &entry.object));
+        Ready::Entry(Box::new(Entry::whole(place.clone(), map::joined(merged, strong, names, time::wall_ms()))))
+    }
+
+    pub(crate) fn widen(&mut self) {
+        self.main.walk.widen();
+        self.strong.iter_mut().for_each(|strong| strong.0.walk.widen());
+    }
+
+    /// Fills the side for which [`Self::ready`] has stopped.
+    pub(crate) async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+        let strong = self.strong.as_deref_mut().filter(|_| !matches!(self.main.next, Ready::Wanting));
+        strong.map_or(&mut self.main, |(side, _)| side).walk.fill(until_ms).await
+    }
+}

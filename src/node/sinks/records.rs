@@ -1,0 +1,96 @@
+//! Gives the entries of `map` buckets their values. Concurrent writes merge into a record that none of them has made, so an
+//! event carries the record as it is at delivery.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use ringfort_base::id::BucketId;
+use ringfort_base::time;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::object::merge;
+use ringfort_proto::log::change::Change;
+use ringfort_proto::log::entry::EntryId;
+
+use super::SinkService;
+
+/// Records that are read at a time.
+const AT_ONCE: usize = 32;
+/// A consumer's node waits for the batch meanwhile.
+const READS_WITHIN: Duration = Duration::from_secs(1);
+/// A write that no live owner has after this time is lost, or was deleted and purged.
+const WRITE_ARRIVES_MS: u64 = 30_000;
+
+impl SinkService {
+    /// The map bucket that a log belongs to.
+    fn map_of(&self, log: BucketId) -> Option<Bucket> {
+        let view = self.control.view();
+        let (id, _) = view.logs.iter().find(|(_, it)| it.id == log)?;
+        view.bucket(*id).filter(|known| known.kind == Kind::Map)?;
+        view.state.buckets.values().find(|bucket| bucket.id == *id).cloned()
+    }
+
+    /// The first read puts these writes on a quorum. Of two sinks' reads for concurrent writes, the later second one then
+    /// meets both.
+    async fn read_record(&self, bucket: Bucket, place: IndexKey, writes: Vec<Dot>) -> Option<(IndexKey, Arc<Object>)> {
+        let first = self.keys.read_acknowledged(&bucket, &place, &writes).await.ok()?.unwrap_or_default();
+        let second = self.keys.read_acknowledged(&bucket, &place, &[]).await.ok()?.unwrap_or_default();
+        Some((place, Arc::new(merge::merge(&first, &second, Kind::Map))))
+    }
+
+    /// Leaves out the entries whose records cannot be read now, and all behind `bytes_max`. They keep waiting.
+    pub(super) async fn with_records<T>(
+        &self,
+        entries: Vec<(T, EntryId, Change)>,
+        bytes_max: usize,
+    ) -> Vec<(T, Change)> {
+        let (mut maps, mut wanted, mut places) =
+            (BTreeMap::new(), Vec::<(Bucket, IndexKey, Vec<Dot>)>::new(), Vec::new());
+        for (_, id, change) in &entries {
+            let bucket = maps.entry(id.segment.bucket).or_insert_with(|| self.map_of(id.segment.bucket)).as_ref();
+            let place =
+                bucket.and_then(|bucket| Some(IndexKey::new(bucket.id, &Key::new(change.key.0.to_vec()).ok()?)));
+            match (bucket.zip(place.clone()), wanted.iter_mut().find(|(_, known, _)| Some(known) == place.as_ref())) {
+                (_, Some((.., writes))) => writes.push(change.version.dot),
+                (Some((bucket, place)), None) => wanted.push((bucket.clone(), place, vec![change.version.dot])),
+                (None, None) => {}
+            }
+            places.push(place);
+        }
+        let reads: Vec<_> =
+            wanted.into_iter().map(|(bucket, place, writes)| self.read_record(bucket, place, writes)).collect();
+        let mut reads =
+            pin!(stream::iter(reads).buffer_unordered(AT_ONCE).take_until(tokio::time::sleep(READS_WITHIN)));
+        let (mut records, mut bytes) = (BTreeMap::new(), 0);
+        while bytes < 4 * bytes_max
+            && let Some(read) = reads.next().await
+        {
+            bytes += read.as_ref().map_or(0, |(_, record)| record.bytes_about());
+            records.extend(read);
+        }
+        let (mut filled, mut bytes) = (Vec::with_capacity(entries.len()), 0);
+        for ((item, _, mut change), place) in entries.into_iter().zip(places) {
+            if let Some(place) = place {
+                let is_old = time::wall_ms().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
+                let Some(record) = records.get(&place).filter(|it| is_old || it.context.covers(change.version.dot))
+                else {
+                    continue;
+                };
+                change.version = map::version(record).unwrap_or(change.version);
+            }
+            if bytes >= bytes_max {
+                break;
+            }
+            bytes += change.bytes();
+            filled.push((item, change));
+        }
+        filled
+    }
+}

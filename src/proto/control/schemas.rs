@@ -1,0 +1,228 @@
+//! What the control state knows of the fields in a bucket's values: which are strong, and which have an index.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringfort_base::id::BucketId;
+use serde::{Deserialize, Serialize};
+
+use super::rejection::Reason;
+use super::{Applied, Bucket, Refused, State};
+use crate::cluster::ring::layout::Layout;
+use crate::kv::bucket::{Definition, Kind};
+use crate::kv::index::{self, INDEXES_MAX, Index};
+use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
+use crate::kv::{key, pointer};
+
+/// Of one bucket. A read names them in a header.
+pub const STRONG_FIELDS_MAX: usize = 16;
+/// Of a strong field or an index.
+const NAME_CHARS_MAX: usize = 64;
+pub const NO_TTL: &str =
+    "a bucket with strong fields has no ttl, because the machines' clocks would disagree on when they end";
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Schema {
+    pub strong: BTreeSet<String>,
+    pub indexes: BTreeMap<String, index::Definition>,
+}
+
+/// Only of buckets that have a strong field or an index.
+pub type Schemas = BTreeMap<BucketId, Schema>;
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SchemaCommand {
+    /// As `PutBucket`, with the strong fields that the bucket has for ever.
+    PutMap {
+        name: String,
+        definition: Definition,
+        strong: BTreeSet<String>,
+    },
+    PutIndex {
+        bucket: String,
+        name: String,
+        index: index::Definition,
+    },
+    RemoveIndex {
+        bucket: String,
+        name: String,
+    },
+}
+
+impl SchemaCommand {
+    pub(super) fn in_words(&self) -> String {
+        match self {
+            Self::PutMap { name, definition, strong } => {
+                let bucket = super::Command::PutBucket { name: name.clone(), definition: definition.clone() };
+                format!("{}, strong fields {}", bucket.in_words(), listed(strong))
+            }
+            Self::PutIndex { bucket, name, index } => {
+                let (of_type, field) = (index.of_type.name(), index.field.escape_debug());
+                format!("sets index `{name}` of bucket `{bucket}`: {of_type} at `{field}`")
+            }
+            Self::RemoveIndex { bucket, name } => format!("removes index `{name}` of bucket `{bucket}`"),
+        }
+    }
+}
+
+fn listed(names: &BTreeSet<String>) -> String {
+    if names.is_empty() { "none".to_owned() } else { super::restore::quoted(names) }
+}
+
+/// The internal bucket that holds the strong fields of this one.
+fn strong_bucket(of: BucketId) -> String {
+    format!("~strong.{}", of.0)
+}
+
+fn strong_like(map: &Definition) -> Definition {
+    let majority = map.n / 2 + 1;
+    Definition { kind: Kind::Strong, r: majority, w: majority, ttl_ms: None, ..*map }
+}
+
+/// Why a bucket cannot have these strong fields.
+#[must_use]
+pub fn why_not_strong(definition: &Definition, strong: &BTreeSet<String>) -> Option<String> {
+    if strong.is_empty() {
+        None
+    } else if definition.kind != Kind::Map {
+        Some("only a bucket of kind `map`, whose fields merge, has strong fields".to_owned())
+    } else if strong.len() > STRONG_FIELDS_MAX || !strong.iter().all(|name| is_name(name)) {
+        Some(format!(
+            "a bucket has at most {STRONG_FIELDS_MAX} strong fields, at the top of its records, each named with 1 to \
+             {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
+        ))
+    } else {
+        definition.ttl_ms.map(|_| NO_TTL.to_owned())
+    }
+}
+
+fn check_strong_fields(definition: &Definition, strong: &BTreeSet<String>) -> Result<(), Refused> {
+    why_not_strong(definition, strong).map_or(Ok(()), |why| Err(Reason::Invalid.because(why)))
+}
+
+impl State {
+    #[must_use]
+    pub fn schema(&self, bucket: BucketId) -> &Schema {
+        static NONE: Schema = Schema { strong: BTreeSet::new(), indexes: BTreeMap::new() };
+        self.sections.schemas.get(&bucket).unwrap_or(&NONE)
+    }
+
+    /// The strong fields of a bucket, with the bucket that holds them.
+    #[must_use]
+    pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
+        let names = Some(&self.schema(bucket).strong).filter(|names| !names.is_empty())?;
+        Some((names, self.buckets.get(&strong_bucket(bucket))?))
+    }
+
+    pub fn indexes(&self) -> impl Iterator<Item = Index> {
+        self.sections
+            .schemas
+            .iter()
+            .flat_map(|(id, schema)| schema.indexes.values().map(|index| Index::new(*id, index)))
+    }
+
+    pub(super) fn apply_to_schemas(&mut self, command: SchemaCommand) -> Result<Applied, Refused> {
+        match command {
+            SchemaCommand::PutMap { name, definition, strong } => self.put_map(name, definition, strong),
+            SchemaCommand::PutIndex { bucket, name, index } => self.put_index(&bucket, name, &index),
+            SchemaCommand::RemoveIndex { bucket, name } => {
+                let id = self.user_bucket(&bucket)?.id;
+                if !self.schema(id).indexes.contains_key(&name) {
+                    return Err(Reason::NotFound.because(format!("bucket `{bucket}` has no index `{name}`")));
+                }
+                self.sections.schemas.entry(id).or_default().indexes.remove(&name);
+                self.sections.schemas.retain(|_, schema| *schema != Schema::default());
+                Ok(Applied::Removed)
+            }
+        }
+    }
+
+    fn user_bucket(&self, name: &str) -> Result<&Bucket, Refused> {
+        let known =
+            self.buckets.get(name).filter(|_| !key::is_internal_bucket(name) && !super::restore::is_marker(name));
+        known.ok_or_else(|| Refused::NotFound { what: "bucket", name: name.to_owned() })
+    }
+
+    fn put_map(&mut self, name: String, definition: Definition, strong: BTreeSet<String>) -> Result<Applied, Refused> {
+        check_strong_fields(&definition, &strong)?;
+        let known = self.buckets.get(&name).filter(|bucket| bucket.definition.kind == definition.kind);
+        if let Some(has) = known.map(|bucket| &self.schema(bucket.id).strong).filter(|has| **has != strong) {
+            let why = format!("bucket `{name}` keeps its strong fields ({}); export it into a new bucket", listed(has));
+            return Err(Reason::Conflict.because(why));
+        }
+        let (id, companion) = (BucketId(self.next_bucket), strong_like(&definition));
+        let applied = self.put_bucket(name, definition)?;
+        if applied == Applied::Made && !strong.is_empty() {
+            self.add_bucket(strong_bucket(id), companion);
+            self.sections.schemas.insert(id, Schema { strong, ..Schema::default() });
+        }
+        Ok(applied)
+    }
+
+    /// The bucket of a map's strong fields, as it must be when the map gets this definition. Changes only `layout`.
+    pub(super) fn strong_bucket_for(
+        &self,
+        map: BucketId,
+        definition: &Definition,
+        layout: &mut Layout,
+    ) -> Result<Option<(String, Bucket)>, Refused> {
+        let Some((names, bucket)) = self.strong_fields(map) else { return Ok(None) };
+        check_strong_fields(definition, names)?;
+        let definition = strong_like(definition);
+        let to = (&definition).into();
+        let numbers =
+            if bucket.numbers.now == to { bucket.numbers } else { layout.change_numbers(bucket.numbers, to)? };
+        Ok(Some((strong_bucket(map), Bucket { definition, numbers, ..bucket.clone() })))
+    }
+
+    pub(super) fn remove_schema(&mut self, bucket: BucketId) {
+        if self.sections.schemas.contains_key(&bucket) {
+            self.sections.schemas.remove(&bucket);
+            self.buckets.remove(&strong_bucket(bucket));
+        }
+    }
+
+    fn put_index(&mut self, bucket: &str, name: String, index: &index::Definition) -> Result<Applied, Refused> {
+        let Bucket { id, definition, .. } = self.user_bucket(bucket)?;
+        let (id, schema, invalid) = (*id, self.schema(*id), |why: String| Reason::Invalid.because(why));
+        if !is_name(&name) {
+            return Err(Refused::BadName(format!(
+                "an index's name has 1 to {NAME_CHARS_MAX} characters A-Z a-z 0-9 _ . -"
+            )));
+        }
+        let path = pointer::of_field(&index.field).map_err(|why| invalid(format!("field: {why}")))?;
+        if index.field.is_empty() || index.field.len() > NAME_BYTES_MAX || path.len() > DEPTH_MAX {
+            return Err(invalid(format!(
+                "field: give a JSON pointer such as `/country`, of at most {NAME_BYTES_MAX} bytes and {DEPTH_MAX} levels"
+            )));
+        }
+        if definition.kind == Kind::Register || path.first().is_some_and(|first| schema.strong.contains(first)) {
+            return Err(invalid(
+                "a register or a strong field has no index; a bucket of kind `strong` can have one".to_owned(),
+            ));
+        }
+        if schema.indexes.len() >= INDEXES_MAX && !schema.indexes.contains_key(&name) {
+            return Err(Reason::Full
+                .because(format!("bucket `{bucket}` has {INDEXES_MAX} indexes, which is the most; remove one")));
+        }
+        let index = index::Definition { field: pointer::join(&path), of_type: index.of_type };
+        Ok(match self.sections.schemas.entry(id).or_default().indexes.insert(name, index.clone()) {
+            None => Applied::Made,
+            Some(old) if old == index => Applied::Unchanged,
+            Some(_) => Applied::Changed,
+        })
+    }
+}
+
+fn is_name(name: &str) -> bool {
+    (1..=NAME_CHARS_MAX).contains(&name.len())
+        && !name.starts_with('.')
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+/// A name for an index of this field.
+#[must_use]
+pub fn name_for(field: &str) -> String {
+    let plain = |letter: char| if letter.is_ascii_alphanumeric() || "_-".contains(letter) { letter } else { '_' };
+    field.trim_start_matches('/').chars().take(NAME_CHARS_MAX).map(plain).collect()
+}

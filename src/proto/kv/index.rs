@@ -1,0 +1,267 @@
+//! An index finds keys by a field of their JSON values. Each owner derives its rows from the objects that it holds, and
+//! nothing of them is replicated (`docs/adr/0033-indexes.md`).
+//!
+//! ```text
+//! position = [the value, cut to 256 bytes, each 0 as 0 255] 0 0 [key]
+//! ```
+//! Positions sort by value and then by key. A query asks as many owners of each partition as a read does, and joins their
+//! positions ([`Candidates::join`]). An owner may be behind, so the query reads each key by quorum and tests it
+//! ([`Selection::is_hit`]).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use ringfort_base::checksum;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::object::Object;
+use super::pointer;
+use super::rows::{Partitions, Way, end_of};
+
+/// Of one bucket. Each write reads its value once for each.
+pub const INDEXES_MAX: usize = 8;
+/// Elements of one list that are indexed.
+pub const ELEMENTS_MAX: usize = 1000;
+/// Longer values are found, but sort as if they ended here.
+pub const TERM_BYTES_MAX: usize = 256;
+/// More than any position has.
+pub const POSITION_BYTES_MAX: usize = 2048;
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Type {
+    /// Texts in byte order. Numbers and booleans count as they are written.
+    #[default]
+    Text,
+    /// Numbers, also those in texts, because a CSV import stores only texts.
+    Number,
+}
+
+impl Type {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Text => "text",
+            Self::Number => "number",
+        }
+    }
+
+    /// Bytes that sort as the values do; none where a number is needed and this is none.
+    #[must_use]
+    pub fn value(self, text: &str) -> Option<Vec<u8>> {
+        match self {
+            Self::Text => Some(text.as_bytes().to_vec()),
+            Self::Number => number(text.trim()),
+        }
+    }
+}
+
+/// The nearest float, then how far a whole number is from it. So all 64-bit integers stay apart.
+#[expect(clippy::cast_possible_truncation, reason = "the float of a whole number is whole, and fits as that does")]
+fn number(text: &str) -> Option<Vec<u8>> {
+    // The sum makes -0 into 0.
+    let float = text.parse::<f64>().ok().filter(|float| float.is_finite())? + 0.0;
+    let rest = text.parse::<i128>().map_or(0, |whole| whole.saturating_sub(float as i128).clamp(-0x8000, 0x7fff));
+    let bits = if float < 0.0 { !float.to_bits() } else { float.to_bits() | 1 << 63 };
+    Some([&bits.to_be_bytes()[..], &u16::try_from(rest + 0x8000).ok()?.to_be_bytes()].concat())
+}
+
+/// An index as users define it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Definition {
+    /// A JSON pointer.
+    pub field: String,
+    #[serde(rename = "type", default)]
+    pub of_type: Type,
+}
+
+/// An index as owners keep it. Two names for the same one share their rows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Index {
+    pub bucket: BucketId,
+    path: Vec<String>,
+    of_type: Type,
+}
+
+impl Index {
+    #[must_use]
+    pub fn new(bucket: BucketId, definition: &Definition) -> Self {
+        Self { bucket, path: pointer::of_field(&definition.field).unwrap_or_default(), of_type: definition.of_type }
+    }
+
+    /// The start of all its rows. Never 0.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        checksum::sha256_u64(&[&postcard::to_stdvec(self).unwrap_or_default()]).max(1)
+    }
+
+    /// The values of the field in all siblings that live at this time.
+    fn values(&self, object: &Object, now_ms: u64) -> BTreeSet<Vec<u8>> {
+        let plain = object.siblings.iter().filter(|sibling| sibling.coding().is_empty());
+        let found = plain.filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, &self.path));
+        let mut values = BTreeSet::new();
+        for json in found {
+            if json.starts_with('[') {
+                let elements = serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default();
+                values.extend(elements.iter().take(ELEMENTS_MAX).filter_map(|element| self.value(element.get())));
+            } else {
+                values.extend(self.value(json));
+            }
+        }
+        values
+    }
+
+    fn value(&self, json: &str) -> Option<Vec<u8>> {
+        match json.bytes().next()? {
+            b'"' => self.of_type.value(&serde_json::from_str::<String>(json).ok()?),
+            b'[' | b'{' | b'n' => None,
+            _ => self.of_type.value(json),
+        }
+    }
+
+    /// The rows of a key. They do not depend on a clock: a query leaves out what has expired.
+    #[must_use]
+    pub fn positions(&self, key: &[u8], object: &Object) -> BTreeSet<Vec<u8>> {
+        self.values(object, 0).iter().map(|value| position(value, key)).collect()
+    }
+}
+
+fn term(value: &[u8]) -> Vec<u8> {
+    let mut term = Vec::with_capacity(value.len().min(TERM_BYTES_MAX) + 32);
+    for byte in value.iter().take(TERM_BYTES_MAX) {
+        term.extend_from_slice(if *byte == 0 { &[0, 255] } else { std::slice::from_ref(byte) });
+    }
+    term
+}
+
+fn position(value: &[u8], key: &[u8]) -> Vec<u8> {
+    let mut position = term(value);
+    position.extend_from_slice(&[0, 0]);
+    position.extend_from_slice(key);
+    position
+}
+
+/// The key in a position.
+#[must_use]
+pub fn key_of(position: &[u8]) -> Option<&[u8]> {
+    position.get(position.windows(2).position(|pair| pair == [0, 0])? + 2..)
+}
+
+/// Which keys a query wants. Values are as [`Type::value`] gives them, and all conditions must hold for one of them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Selection {
+    pub equals: Option<Vec<u8>>,
+    pub starts: Option<Vec<u8>>,
+    pub from: Option<Vec<u8>>,
+    pub before: Option<Vec<u8>>,
+    /// Of the keys.
+    pub prefix: Vec<u8>,
+}
+
+/// The positions `from..to`, and in which order they are walked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    pub from: Blob,
+    pub to: Blob,
+    pub way: Way,
+}
+
+impl Span {
+    /// Leaves out this position and all that come before it on the way.
+    pub fn pass(&mut self, position: &[u8]) {
+        match self.way {
+            Way::Forward => self.from = self.from.clone().max(Blob([position, &[0]].concat().into())),
+            Way::Back => self.to = self.to.clone().min(Blob(position.to_vec().into())),
+        }
+    }
+}
+
+impl Selection {
+    fn matches(&self, value: &Vec<u8>) -> bool {
+        self.equals.as_ref().is_none_or(|equal| value == equal)
+            && self.starts.as_ref().is_none_or(|start| value.starts_with(start))
+            && self.from.as_ref().is_none_or(|from| value >= from)
+            && self.before.as_ref().is_none_or(|before| value < before)
+    }
+
+    /// Includes the position of every hit.
+    #[must_use]
+    pub fn span(&self, way: Way) -> Span {
+        let starts = [self.equals.as_ref().map(|it| position(it, &self.prefix)), self.starts.as_deref().map(term)];
+        let before = self.before.as_ref().and_then(|value| {
+            if value.len() <= TERM_BYTES_MAX { Some(term(value)) } else { end_of(&position(value, &[])) }
+        });
+        let to = starts.iter().flatten().filter_map(|start| end_of(start)).chain(before).min();
+        let from = starts.into_iter().flatten().chain(self.from.as_deref().map(term)).max();
+        let to = to.unwrap_or_else(|| vec![u8::MAX; POSITION_BYTES_MAX]);
+        Span { from: Blob(from.unwrap_or_default().into()), to: Blob(to.into()), way }
+    }
+
+    /// Whether a candidate is right for what its key holds. A key with several fitting values is a hit only at the first.
+    #[must_use]
+    pub fn is_hit(&self, index: &Index, candidate: &[u8], object: &Object, way: Way, now_ms: u64) -> bool {
+        let values = index.values(object, now_ms);
+        let mut fitting = values.iter().filter(|value| self.matches(value));
+        let first = if way == Way::Forward { fitting.next() } else { fitting.next_back() };
+        first.zip(key_of(candidate)).is_some_and(|(value, key)| position(value, key) == candidate)
+    }
+}
+
+/// What an owner is asked for: the next positions of keys in these partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Search {
+    pub index: Index,
+    pub partitions: Partitions,
+    pub prefix: Blob,
+    pub span: Span,
+    pub limit: u32,
+}
+
+/// Positions in the order of their way.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Candidates {
+    pub positions: Vec<Blob>,
+    /// They are complete up to and including this one, which may be of a key that the client may not see. None: to the end.
+    pub reached: Option<Blob>,
+}
+
+impl Candidates {
+    /// Those of all owners, as far as each of them has looked.
+    #[must_use]
+    pub fn join(all: Vec<Self>, way: Way) -> Self {
+        let reached = all.iter().filter_map(|one| one.reached.clone());
+        let reached = reached.reduce(|one, other| if way.is_before(&other.0, &one.0) { other } else { one });
+        let is_complete = |it: &Blob| reached.as_ref().is_none_or(|reached| !way.is_before(&reached.0, &it.0));
+        let sorted: BTreeSet<Blob> = all.into_iter().flat_map(|one| one.positions).filter(is_complete).collect();
+        let positions =
+            if way == Way::Forward { sorted.into_iter().collect() } else { sorted.into_iter().rev().collect() };
+        Self { positions, reached }
+    }
+}
+
+/// Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexRequest {
+    Search(Search),
+    /// How far have you built these?
+    Progress(Vec<Index>),
+}
+
+/// Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IndexResponse {
+    Found(Candidates),
+    /// The owner is still building the index for these.
+    Building(Partitions),
+    /// It does not own these, or cannot read them.
+    Without(Partitions),
+    /// The partitions that are built, in the order asked for, and why the owner cannot go on.
+    Progress(Vec<Partitions>, Option<String>),
+}

@@ -1,0 +1,259 @@
+//! A key of a `map` bucket holds a [`record`] whose fields merge. A [`patch`] changes it, and it is stored as an ordinary object:
+//!
+//! ```text
+//! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]
+//! ```
+//! So reads, lists, exports, watches and indexes see one JSON value, and a purge sees a tombstone. The first sibling is a
+//! function of the second, so owners that have seen the same writes hold the same bytes.
+//!
+//! Strong fields are not in here. They are one JSON object under the same key of a strong bucket: see [`patch_plain`].
+
+mod edit;
+pub mod patch;
+mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{Incarnation, NodeId};
+use ringfort_base::limits::RANDOM_OPS_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::edit::Write;
+use self::patch::{Change, Fault, Patch};
+use self::record::Field;
+use super::causal::{Actor, Context, Dot};
+use super::object::apply::{self, Outcome, Refusal};
+use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
+
+pub const JSON: &str = "application/json";
+/// Fields and put elements of one record. A counter is one, however many machines have added to it.
+pub const ITEMS_MAX: usize = 1000;
+/// Of a record as JSON. Each write sends and stores all of it.
+pub const BYTES_MAX: usize = 256 * 1024;
+/// Idempotency keys that one record remembers.
+pub const NAMED_MAX: usize = 256;
+/// Actors in a client's context, which travels in a header.
+const CONTEXT_ACTORS_MAX: usize = 128;
+const VERSION: u8 = 1;
+
+/// What the second sibling holds.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+struct Record {
+    #[serde(with = "record::flat")]
+    root: Field,
+    /// When it expires, as the latest write that was no deletion said.
+    ends: Option<(Stamp, Option<u64>)>,
+}
+
+impl Record {
+    fn of(object: &Object) -> Option<Self> {
+        let Content::Value { body, .. } = &object.siblings.get(1)?.content else { return None };
+        postcard::from_bytes(&body.0)
+            .ok()
+            .and_then(|(version, record): (u8, Self)| (version == VERSION).then_some(record))
+    }
+
+    /// `top` is the latest write in it.
+    fn siblings(&self, json: Option<String>, (stamp, dot): (Stamp, Dot)) -> Vec<Sibling> {
+        let body = Blob(postcard::to_stdvec(&(VERSION, self)).unwrap_or_default().into());
+        let items =
+            Sibling { dot, stamp, expires_ms: Some(0), content: Content::Value { content_type: String::new(), body } };
+        vec![view(json, stamp, self.ends.and_then(|(_, at)| at)), items]
+    }
+}
+
+/// No single write makes it. Its dot is a hash, so that the ETag changes with each write and each merge that shows.
+fn view(json: Option<String>, stamp: Stamp, expires_ms: Option<u64>) -> Sibling {
+    let hash = xxh3_128(json.as_deref().unwrap_or_default().as_bytes());
+    let [high, low] = [hash >> 64, hash & u128::from(u64::MAX)].map(|half| u64::try_from(half).unwrap_or_default());
+    let dot = Dot { actor: Actor { node: NodeId(0), incarnation: Incarnation(high ^ stamp.0) }, counter: low };
+    match json {
+        Some(json) => {
+            let content = Content::Value { content_type: JSON.to_owned(), body: Blob(json.into_bytes().into()) };
+            Sibling { dot, stamp, expires_ms, content }
+        }
+        None => Sibling { dot, stamp, expires_ms: None, content: Content::Tombstone },
+    }
+}
+
+/// The latest write in a record; none for an object of another kind.
+#[must_use]
+pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
+    let [_, items] = object.siblings.as_slice() else { return None };
+    (items.expires_ms == Some(0) && items.content != Content::Tombstone).then_some((items.stamp, items.dot))
+}
+
+/// Applies an update to what is stored.
+pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome {
+    let (mut record, digest) = (Record::of(old).unwrap_or_default(), apply::digest(update));
+    match old.ops.iter().find(|seen| seen.id == update.op && mint.memory.holds(seen)) {
+        Some(seen) if seen.digest != digest => return Outcome::Refused(Refusal::OpReused),
+        Some(seen) => {
+            return Outcome::Duplicate { context: record.root.context_within(&old.context), stamp: seen.stamp };
+        }
+        None if update.condition != Condition::None => return Outcome::Refused(Refusal::ConditionOnMap),
+        None => {}
+    }
+    let dot = Dot { actor: mint.actor, counter: mint.counter };
+    let stamp = Stamp::after(mint.now_ms, top(old).map(|(stamp, _)| stamp).max(mint.above));
+    let now_ms = mint.now_ms.saturating_add(mint.behind_ms);
+    let mut write = Write { dot, stamp, seen: None };
+    if record.ends.and_then(|(_, at)| at).is_some_and(|at| at <= now_ms) {
+        record.root.clear(&write);
+    }
+    if let Basis::Read(Some(read)) = &update.basis {
+        write.seen = Some(read).filter(|read| read.parts() > 0);
+    }
+    let json = match change(&mut record.root, &update.action, &write, body_of(old, now_ms).map_or(0, <[u8]>::len)) {
+        Ok(json) => json,
+        Err(refusal) => return Outcome::Refused(refusal),
+    };
+    if update.action != Action::Delete {
+        record.ends = Some((stamp, update.action.ttl_ms().map(|ttl| now_ms.saturating_add(ttl))));
+    }
+    let mut context = old.context.clone();
+    context.add_run(dot);
+    let answer = update.keyed.then(Context::new);
+    let new = update.op_until_ms.map(|until_ms| SeenOp { id: update.op, dot, stamp, digest, until_ms, answer });
+    let ops = latest(old.ops.iter().filter(|seen| mint.memory.holds(seen)).cloned().chain(new).collect());
+    let answer = record.root.context_within(&context);
+    Outcome::Applied {
+        object: Object { context, siblings: record.siblings(json, (stamp, dot)), ops },
+        context: answer,
+        stamp,
+    }
+}
+
+/// Returns the new JSON. A merge may have left a record above its limits, so only a write that grows it is refused.
+fn change(root: &mut Field, action: &Action, write: &Write<'_>, old_bytes: usize) -> Result<Option<String>, Refusal> {
+    let (old_items, whole) = (root.count(), |fault| Refusal::Field { edit: None, fault });
+    match action {
+        Action::Delete => root.clear(write),
+        Action::Put { body, .. } => root.set(&patch::object(&body.0).map_err(whole)?, 0, write).map_err(whole)?,
+        Action::Patch(patch) => root.patch(patch, write)?,
+    }
+    root.forget_resets(write.stamp);
+    match root.json() {
+        _ if root.count() > old_items.max(ITEMS_MAX) => Err(whole(Fault::TooManyItems)),
+        Some(json) if json.len() > old_bytes.max(BYTES_MAX) => Err(whole(Fault::TooLarge)),
+        json => Ok(json),
+    }
+}
+
+/// Keeps the latest operations of each sort, from a list that has the oldest first.
+fn latest(mut ops: Vec<SeenOp>) -> Vec<SeenOp> {
+    let mut named = ops.iter().filter(|seen| seen.answer.is_some()).count();
+    let mut random = ops.len() - named;
+    ops.retain(|seen| {
+        let (left, max) = if seen.answer.is_some() { (&mut named, NAMED_MAX) } else { (&mut random, RANDOM_OPS_MAX) };
+        *left -= 1;
+        *left < max
+    });
+    ops
+}
+
+/// Two owners' records as one: commutative, associative and idempotent.
+pub(super) fn merge(a: &Object, b: &Object) -> Object {
+    let mut ops = [a.ops.as_slice(), &b.ops].concat();
+    ops.sort_by_key(|seen| (seen.stamp, seen.dot));
+    ops.dedup_by_key(|seen| seen.dot);
+    let siblings = match (a.context.includes(&b.context), b.context.includes(&a.context), top(a).max(top(b))) {
+        (true, ..) | (.., None) => a.siblings.clone(),
+        (_, true, _) => b.siblings.clone(),
+        (false, false, Some(top)) => {
+            let [one, other] = [a, b].map(|side| Record::of(side).unwrap_or_default());
+            let root = Field::merge((one.root, &a.context), (other.root, &b.context));
+            let record = Record { root, ends: one.ends.max(other.ends) };
+            record.siblings(record.root.json(), top)
+        }
+    };
+    let mut context = a.context.clone();
+    context.merge(&b.context);
+    Object { context, siblings, ops: latest(ops) }
+}
+
+/// What a client gets as `Ringfort-Context`. It is empty where it would be too long, and then names no read.
+#[must_use]
+pub fn client_context(object: &Object) -> Context {
+    Record::of(object).unwrap_or_default().root.context_within(&object.context)
+}
+
+/// Whether an object from another cluster is a record.
+#[must_use]
+pub fn is_sound(object: &Object) -> bool {
+    let Some((record, top)) = Record::of(object).zip(top(object)) else { return false };
+    let json = record.root.json();
+    object.context.is_canonical()
+        && record.root.is_sound(&object.context)
+        && json.as_deref().is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
+        && record.siblings(json, top) == object.siblings
+}
+
+/// The record as a sink delivers it. A record that includes another has a higher version.
+#[must_use]
+pub fn version(object: &Object) -> Option<Sibling> {
+    let view = object.siblings.first()?;
+    let actor = Actor { node: NodeId(object.context.writes()), ..view.dot.actor };
+    Some(Sibling { dot: Dot { actor, ..view.dot }, ..view.clone() })
+}
+
+fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
+    object.siblings.iter().find_map(|sibling| Some(&*sibling.live(now_ms)?.1.0))
+}
+
+fn first_write(counter: u64) -> Write<'static> {
+    let actor = Actor { node: NodeId(0), incarnation: Incarnation(0) };
+    Write { dot: Dot { actor, counter }, stamp: Stamp(counter), seen: None }
+}
+
+/// The JSON that a read gives after a `PUT` of this.
+///
+/// # Errors
+/// As that `PUT`.
+pub fn normal(body: &[u8]) -> Result<String, Refusal> {
+    let put = Action::Put { content_type: String::new(), body: Blob(body.to_vec().into()), ttl_ms: None };
+    change(&mut Field::default(), &put, &first_write(1), 0).map(Option::unwrap_or_default)
+}
+
+/// Applies a patch to plain JSON, which is how the owners of strong fields hold them. None if no field is left.
+///
+/// # Errors
+/// The patch does not fit; nothing of it counts.
+pub fn patch_plain(old: Option<&[u8]>, patch: &Patch) -> Result<Option<String>, Refusal> {
+    let (mut root, whole) = (Field::default(), |fault| Refusal::Field { edit: None, fault });
+    if let Some(old) = old {
+        root.set(&patch::object(old).map_err(whole)?, 0, &first_write(1)).map_err(whole)?;
+    }
+    let json = change(&mut root, &Action::Patch(patch.clone()), &first_write(2), 0)?;
+    Ok(json.filter(|json| json != "{}"))
+}
+
+fn fields_of(json: Option<&[u8]>) -> BTreeMap<String, &RawValue> {
+    json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
+}
+
+/// A record with its strong fields, as one value. A merged field of the same name, from a second site, is left out.
+#[must_use]
+pub fn joined(merged: Option<&Object>, strong: Option<&Object>, names: &BTreeSet<String>, now_ms: u64) -> Object {
+    let [one, other] = [merged, strong].map(|part| body_of(part?, now_ms));
+    let mut fields = fields_of(one);
+    fields.retain(|name, _| !names.contains(name));
+    fields.extend(fields_of(other));
+    let json = one.or(other).and_then(|_| serde_json::to_string(&fields).ok());
+    let stamp = merged.into_iter().chain(strong).flat_map(|part| part.live(now_ms)).map(|value| value.stamp).max();
+    Object { siblings: vec![view(json, stamp.unwrap_or(Stamp(0)), None)], ..Object::default() }
+}
+
+/// Takes the strong fields out of a JSON object, as a patch that sets them.
+#[must_use]
+pub fn split(json: &str, names: &BTreeSet<String>) -> (String, Patch) {
+    let (strong, merged): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        fields_of(Some(json.as_bytes())).into_iter().partition(|(name, _)| names.contains(name));
+    let edits = strong.into_iter().map(|(name, value)| (vec![name], Change::Set(value.get().to_owned()))).collect();
+    (serde_json::to_string(&merged).unwrap_or_default(), Patch { edits, ttl_ms: None })
+}

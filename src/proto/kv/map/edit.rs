@@ -1,0 +1,210 @@
+//! What one write does to the items of a record.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::value::RawValue;
+
+use super::patch::{self, Change, DEPTH_MAX, Fault, NAME_BYTES_MAX, Patch};
+use super::record::{Field, Item, Part, Shape, elements_of};
+use crate::kv::causal::{Context, Dot};
+use crate::kv::object::Stamp;
+use crate::kv::object::apply::Refusal;
+use crate::mutant::Mutant;
+
+/// How long a removed total is remembered. An add from a longer split brings it back.
+pub(super) const RESET_KEPT_MS: u64 = 30 * 86_400_000;
+/// Removed totals that one record remembers.
+const RESETS_MAX: usize = 2000;
+
+pub(super) struct Write<'w> {
+    pub(super) dot: Dot,
+    pub(super) stamp: Stamp,
+    /// The client's read. Values and elements that came later stay. None: the write replaces all that is here.
+    pub(super) seen: Option<&'w Context>,
+}
+
+impl Write<'_> {
+    fn item(&self, part: Part) -> Item {
+        Item { stamp: self.stamp, dot: self.dot, part }
+    }
+
+    fn has_seen(&self, dot: Dot) -> bool {
+        dot == self.dot || self.seen.is_none_or(|seen| seen.covers(dot))
+    }
+}
+
+impl Field {
+    fn push(&mut self, item: Item) {
+        if let Err(at) = self.items.binary_search(&item) {
+            self.items.insert(at, item);
+        }
+    }
+
+    /// Removes the items that `goes` names. Each total leaves its reset.
+    fn remove_items(&mut self, write: &Write<'_>, goes: impl Fn(&Item) -> bool) {
+        let gone: Vec<Item> = self.items.extract_if(.., |item| item.shape().is_some() && goes(item)).collect();
+        for item in gone {
+            if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
+                // No other owner has seen a total of this very write, and the write may begin another.
+                if first != write.dot {
+                    self.push(write.item(Part::Reset { first, last: item.dot.counter, sum: *sum }));
+                }
+            }
+        }
+        let bases: Vec<Dot> =
+            self.items.iter().filter(|item| matches!(item.part, Part::Value(_))).map(|item| item.dot).collect();
+        self.items.retain(|item| !matches!(&item.part, Part::Taken { of, .. } if !bases.contains(of)));
+    }
+
+    fn clear_children(&mut self, write: &Write<'_>) {
+        self.children.values_mut().for_each(|child| child.clear(write));
+        self.children.retain(|_, child| !child.is_empty());
+    }
+
+    /// Removes what the write has seen. A context cannot tell how much of a total that was, so totals always go.
+    pub(super) fn clear(&mut self, write: &Write<'_>) {
+        self.remove_items(write, |item| item.run().is_some() || write.has_seen(item.dot));
+        self.clear_children(write);
+    }
+
+    /// Checks the field's shape, and removes what a concurrent write of another shape has left. That would show later.
+    fn demand(&mut self, shape: Shape, fault: Fault, write: &Write<'_>) -> Result<(), Fault> {
+        if self.shape().is_some_and(|there| there != shape) {
+            return Err(fault);
+        }
+        let has_base = self.base(shape).is_some();
+        self.remove_items(write, |item| {
+            item.shape() != Some(shape) || !has_base && matches!(item.part, Part::Value(_))
+        });
+        if shape != Shape::Map {
+            self.clear_children(&Write { seen: None, ..*write });
+        }
+        Ok(())
+    }
+
+    /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins over this one.
+    fn keep(&mut self, empty: &str, write: &Write<'_>) {
+        if self.shape().is_none() {
+            self.push(Item { stamp: Stamp(0), ..write.item(Part::Value(empty.to_owned())) });
+        }
+    }
+
+    /// `json` has no spaces, and this field has `depth` parents.
+    pub(super) fn set(&mut self, json: &str, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
+        self.clear(write);
+        if !json.starts_with('{') || json == "{}" {
+            self.push(write.item(Part::Value(json.to_owned())));
+            return Ok(());
+        }
+        let members: BTreeMap<String, &RawValue> =
+            serde_json::from_str(json).map_err(|_lone_surrogate| Fault::NoObject)?;
+        members.into_iter().try_for_each(|(name, value)| self.child(name, depth)?.set(value.get(), depth + 1, write))
+    }
+
+    fn child(&mut self, name: String, depth: usize) -> Result<&mut Self, Fault> {
+        if depth >= DEPTH_MAX || name.len() > NAME_BYTES_MAX {
+            return Err(Fault::TooDeep);
+        }
+        Ok(self.children.entry(name).or_default())
+    }
+
+    pub(super) fn patch(&mut self, patch: &Patch, write: &Write<'_>) -> Result<(), Refusal> {
+        for (nth, (path, change)) in (0..=u16::MAX).zip(&patch.edits) {
+            self.edit(path, 0, change, write).map_err(|fault| Refusal::Field { edit: Some(nth), fault })?;
+        }
+        self.keep("{}", write);
+        Ok(())
+    }
+
+    fn edit(&mut self, path: &[String], depth: usize, change: &Change, write: &Write<'_>) -> Result<(), Fault> {
+        let Some((name, rest)) = path.split_first() else { return self.change(change, depth, write) };
+        let was_there = self.shape().is_some();
+        self.demand(Shape::Map, Fault::NoMap, write)?;
+        self.child(name.clone(), depth)?.edit(rest, depth + 1, change, write)?;
+        if self.children.get(name).is_some_and(Self::is_empty) {
+            self.children.remove(name);
+        }
+        if was_there {
+            self.keep("{}", write);
+        }
+        Ok(())
+    }
+
+    fn change(&mut self, change: &Change, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
+        match change {
+            Change::Add { amount, least, most } => return self.add(*amount, (*least, *most), write),
+            Change::Set(json) => return self.set(json, depth, write),
+            Change::Remove => self.clear(write),
+            Change::Enter if self.shape() == Some(Shape::Map) => {}
+            Change::Enter => return self.set("{}", depth, write),
+            Change::Put(elements) => {
+                self.demand(Shape::Set, Fault::NoSet, write)?;
+                let all: BTreeSet<&String> = elements.iter().collect();
+                self.items.retain(|item| !matches!(&item.part, Part::Element(there) if all.contains(there)));
+                elements.iter().for_each(|element| self.push(write.item(Part::Element(element.clone()))));
+                self.keep("[]", write);
+            }
+            Change::Take(_) if self.shape().is_none() => {}
+            Change::Take(elements) => {
+                self.demand(Shape::Set, Fault::NoSet, write)?;
+                self.take(&elements.iter().map(String::as_str).collect(), write);
+                self.keep("[]", write);
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, amount: i64, (least, most): (Option<i64>, Option<i64>), write: &Write<'_>) -> Result<(), Fault> {
+        self.demand(Shape::Counter, Fault::NoCounter, write)?;
+        let (old, amount) = (self.sum(), i128::from(amount));
+        match old.saturating_add(amount) {
+            // A merge may have taken it out of range, and the way back is open.
+            new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {
+                return Err(Fault::Overflow);
+            }
+            new if least.is_some_and(|least| new < least.into()) && !Mutant::IgnoreABound.is_on() => {
+                return Err(Fault::TooLow);
+            }
+            new if most.is_some_and(|most| new > most.into()) => return Err(Fault::TooHigh),
+            _ => {}
+        }
+        let own = self.items.iter().position(|item| item.run().is_some() && item.dot.actor == write.dot.actor);
+        let (first, sum) = match own.map(|at| self.items.remove(at).part) {
+            Some(Part::Total { first, sum }) => (first, sum),
+            Some(_) | None => (write.dot.counter, 0),
+        };
+        self.push(write.item(Part::Total { first, sum: sum.saturating_add(amount) }));
+        Ok(())
+    }
+
+    fn take(&mut self, elements: &BTreeSet<&str>, write: &Write<'_>) {
+        self.items.retain(|item| {
+            !matches!(&item.part, Part::Element(there) if elements.contains(there.as_str()) && write.has_seen(item.dot))
+        });
+        let Some((of, list)) = self.base(Shape::Set).filter(|(dot, _)| write.has_seen(*dot)) else { return };
+        let listed = elements_of(list).into_iter().map(patch::canonical).filter(|listed| elements.contains(&**listed));
+        let taken: BTreeSet<Part> = listed.map(|element| Part::Taken { of, element: element.into_owned() }).collect();
+        self.items.retain(|item| !taken.contains(&item.part));
+        taken.into_iter().for_each(|part| self.push(write.item(part)));
+    }
+
+    /// Forgets removed totals that are old or too many, unless their actor has gone on with them.
+    pub(super) fn forget_resets(&mut self, now: Stamp) {
+        let mut stamps = Vec::new();
+        self.visit(&mut |item| stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp)));
+        stamps.sort_unstable();
+        let crowded_out = stamps.iter().rev().nth(RESETS_MAX).copied().unwrap_or(Stamp(0));
+        if !stamps.is_empty() {
+            self.forget_resets_before(crowded_out.max(Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16))));
+        }
+    }
+
+    fn forget_resets_before(&mut self, stamp: Stamp) {
+        let runs: BTreeSet<Dot> = self.items.iter().filter_map(Item::run).collect();
+        self.items.retain(|item| {
+            item.stamp >= stamp || !matches!(&item.part, Part::Reset { first, .. } if !runs.contains(first))
+        });
+        self.children.values_mut().for_each(|child| child.forget_resets_before(stamp));
+        self.children.retain(|_, child| !child.is_empty());
+    }
+}

@@ -1,0 +1,204 @@
+//! A patch, read from Ringfort's operations or from a JSON merge patch (RFC 7396), and why one may not fit a record.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::{BYTES_MAX, ITEMS_MAX};
+use crate::kv::pointer;
+
+/// Levels of fields in a record.
+pub const DEPTH_MAX: usize = 8;
+pub const NAME_BYTES_MAX: usize = 255;
+const WORDS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
+
+/// Sent between nodes: variants are appended, never reordered. All texts are JSON without spaces.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    Add {
+        amount: i64,
+        least: Option<i64>,
+        most: Option<i64>,
+    },
+    Put(Vec<String>),
+    Take(Vec<String>),
+    Set(String),
+    Remove,
+    /// Replaces anything but a map by an empty one.
+    Enter,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Patch {
+    /// Each with the names that lead to its field. They take effect in order, all or none.
+    pub edits: Vec<(Vec<String>, Change)>,
+    /// Milliseconds that the record lives from now on.
+    pub ttl_ms: Option<u64>,
+}
+
+/// Why a write does not fit a record. Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Fault {
+    #[error("a value of a map bucket is a JSON object, in UTF-8 and not compressed")]
+    NoObject,
+    #[error("`add` needs a whole number, and the field holds something else; `set` or remove it first")]
+    NoCounter,
+    #[error("the field holds no list, so it has no elements; `set` or remove it first")]
+    NoSet,
+    #[error("a field above it holds no map; `set` or remove that one first")]
+    NoMap,
+    #[error("the counter would leave the range of a signed 64-bit number")]
+    Overflow,
+    #[error("the counter would fall below `least`")]
+    TooLow,
+    #[error("the counter would rise above `most`")]
+    TooHigh,
+    #[error("the record would have more than {ITEMS_MAX} fields and elements; spread them over several keys")]
+    TooManyItems,
+    #[error("the record would have more than {BYTES_MAX} bytes as JSON; spread it over several keys")]
+    TooLarge,
+    #[error("a record has at most {DEPTH_MAX} levels of fields, and a name at most {NAME_BYTES_MAX} bytes")]
+    TooDeep,
+}
+
+/// A field's name in a message.
+#[must_use]
+pub fn named(path: &[String]) -> String {
+    let name = if let [only] = path { only.clone() } else { pointer::join(path) };
+    format!("field `{}`", name.chars().take(NAME_BYTES_MAX).collect::<String>().escape_debug())
+}
+
+/// Valid JSON without the spaces between its tokens. Numbers keep their digits.
+fn compact(json: &str) -> String {
+    let (mut in_text, mut is_escaped, mut compact) = (false, false, json.to_owned());
+    compact.retain(|letter| {
+        in_text ^= letter == '"' && !is_escaped;
+        is_escaped = in_text && letter == '\\' && !is_escaped;
+        in_text || !letter.is_ascii_whitespace()
+    });
+    compact
+}
+
+fn read_object(body: &[u8]) -> Result<String, String> {
+    let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
+    match serde_json::from_slice::<&RawValue>(body) {
+        Ok(json) if json.get().starts_with('{') => Ok(compact(json.get())),
+        Ok(_) => Err("a patch is a JSON object with a member for each field".to_owned()),
+        Err(error) => Err(format!("the patch is not JSON: {error}")),
+    }
+}
+
+/// The JSON object in a body, without spaces.
+pub(super) fn object(body: &[u8]) -> Result<String, Fault> {
+    read_object(body).map_err(|_for_patches| Fault::NoObject)
+}
+
+/// One spelling for each element: `"\u00e4"` is `"ä"`.
+pub(super) fn canonical(element: &str) -> Cow<'_, str> {
+    let text = Some(element).filter(|it| it.contains('\\')).and_then(|it| serde_json::from_str::<String>(it).ok());
+    text.and_then(|text| serde_json::to_string(&text).ok()).map_or(Cow::Borrowed(element), Cow::Owned)
+}
+
+fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
+    serde_json::from_str(json).ok()
+}
+
+fn elements(word: &str, list: &RawValue) -> Result<Vec<String>, String> {
+    let all = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
+    let all = all.filter(|all| all.iter().all(|one| !one.get().starts_with(['[', '{', 'n'])));
+    let all = all.ok_or_else(|| format!("`{word}` takes a list of texts, numbers or booleans"))?;
+    if all.len() > ITEMS_MAX {
+        return Err(Fault::TooManyItems.to_string());
+    }
+    Ok(all.into_iter().map(|one| canonical(one.get()).into_owned()).collect())
+}
+
+/// The changes of one object of operations.
+fn changes(words: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
+    let number = |word: &str| {
+        let parsed = words.get(word).map(|json| json.get().parse::<i64>()).transpose();
+        parsed.map_err(|_no_integer| format!("`{word}` takes a whole number that fits 64 bits"))
+    };
+    let has_only = |allowed: &[&str]| words.keys().all(|word| allowed.contains(&word.as_str()));
+    match (number("add")?, words.get("set"), words.get("remove")) {
+        (Some(amount), ..) if has_only(&["add", "least", "most"]) => {
+            Ok(vec![Change::Add { amount, least: number("least")?, most: number("most")? }])
+        }
+        (_, Some(json), _) if words.len() == 1 => Ok(vec![Change::Set(json.get().to_owned())]),
+        (.., Some(json)) if words.len() == 1 && json.get() == "true" => Ok(vec![Change::Remove]),
+        (.., take) if has_only(&["put", "remove"]) => {
+            let take = take.map(|list| elements("remove", list).map(Change::Take).map_err(|why| why + ", or `true`"));
+            take.into_iter().chain(words.get("put").map(|list| elements("put", list).map(Change::Put))).collect()
+        }
+        _ => {
+            Err("give one operation: `add` with `least` and `most`, `put` with `remove`, `set`, or `remove`".to_owned())
+        }
+    }
+}
+
+impl Patch {
+    /// Reads `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/` is a JSON pointer.
+    ///
+    /// # Errors
+    /// A sentence that names the field.
+    pub fn of_operations(body: &[u8]) -> Result<Self, String> {
+        let (json, mut patch) = (read_object(body)?, Self::default());
+        for (name, value) in members(&json).ok_or(Fault::NoObject.to_string())? {
+            patch.read_operations(pointer::of_field(&name)?, value.get())?;
+        }
+        Ok(patch)
+    }
+
+    fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), String> {
+        match members(json).filter(|members| !members.is_empty()) {
+            Some(words) if words.keys().any(|word| WORDS.contains(&word.as_str())) => {
+                let changes = changes(&words).map_err(|why| format!("{}: {why}", named(&path)))?;
+                changes.into_iter().try_for_each(|change| self.push(path.clone(), change))
+            }
+            Some(fields) if path.len() < DEPTH_MAX => fields
+                .into_iter()
+                .try_for_each(|(name, value)| self.read_operations([path.clone(), vec![name]].concat(), value.get())),
+            Some(_) => Err(format!("{}: {}", named(&path), Fault::TooDeep)),
+            None => Err(format!(
+                "{} needs an operation: {{\"add\":1}}, {{\"put\":[…]}}, {{\"remove\":[…]}}, {{\"set\":…}} or {{\"remove\":true}}; \
+                 for plain values send `Content-Type: application/merge-patch+json`",
+                named(&path)
+            )),
+        }
+    }
+
+    /// Reads a JSON merge patch.
+    ///
+    /// # Errors
+    /// A sentence that names the field.
+    pub fn of_merge_patch(body: &[u8]) -> Result<Self, String> {
+        let mut patch = Self::default();
+        patch.read_merge_patch(&[], &read_object(body)?).map(|()| patch)
+    }
+
+    fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), String> {
+        for (name, value) in members(json).ok_or(Fault::NoObject.to_string())? {
+            let (path, json) = ([parent, &[name]].concat(), value.get());
+            if json.starts_with('{') {
+                self.push(path.clone(), Change::Enter)?;
+                self.read_merge_patch(&path, json)?;
+            } else {
+                self.push(path, if json == "null" { Change::Remove } else { Change::Set(json.to_owned()) })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, path: Vec<String>, change: Change) -> Result<(), String> {
+        if path.len() > DEPTH_MAX || path.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+            return Err(format!("{}: {}", named(&path), Fault::TooDeep));
+        }
+        if self.edits.len() >= ITEMS_MAX {
+            return Err(format!("a patch changes at most {ITEMS_MAX} fields"));
+        }
+        self.edits.push((path, change));
+        Ok(())
+    }
+}

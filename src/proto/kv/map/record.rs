@@ -1,0 +1,260 @@
+//! The fields of a record, their merge, and the JSON that they show.
+//!
+//! A field is a list of items, each with the dot of the write that made it. An item never changes; a write removes some and
+//! adds others. A merge keeps an item unless one side has seen its dot and no longer holds it. So a write wins over a
+//! concurrent removal, and a removal leaves nothing behind (Almeida, Shoker and Baquero 2018, the dot store).
+//!
+//! A counter is a whole number plus totals, and a set is a list plus elements. So plain JSON is a complete export.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::CONTEXT_ACTORS_MAX;
+use super::patch::{self, DEPTH_MAX};
+use crate::kv::causal::{Context, Dot};
+use crate::kv::object::Stamp;
+use crate::mutant::Mutant;
+
+/// Stored: variants are appended, never reordered. All texts are JSON.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Part {
+    /// What `set` gave. Of several, the latest is the field's base. An object is `{}` here, and has its fields as children.
+    Value(String),
+    Element(String),
+    /// This element has left the list that the write `of` set.
+    Taken {
+        of: Dot,
+        element: String,
+    },
+    /// What its actor has added since its write number `first`. Only that actor replaces it.
+    Total {
+        first: u64,
+        sum: i128,
+    },
+    /// A removal saw this total. If its actor added more meanwhile, only the rest counts.
+    Reset {
+        first: Dot,
+        last: u64,
+        sum: i128,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Item {
+    pub(super) stamp: Stamp,
+    pub(super) dot: Dot,
+    pub(super) part: Part,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Shape {
+    Plain,
+    Counter,
+    Set,
+    Map,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Field {
+    /// Sorted, so the latest comes last.
+    pub(super) items: Vec<Item>,
+    pub(super) children: BTreeMap<String, Field>,
+}
+
+impl Item {
+    /// None for an item that only takes something away.
+    pub(super) fn shape(&self) -> Option<Shape> {
+        match &self.part {
+            Part::Value(json) if json == "{}" => Some(Shape::Map),
+            Part::Value(json) if json.starts_with('[') => Some(Shape::Set),
+            Part::Value(json) if json.parse::<i128>().is_ok() => Some(Shape::Counter),
+            Part::Value(_) => Some(Shape::Plain),
+            Part::Element(_) => Some(Shape::Set),
+            Part::Total { .. } => Some(Shape::Counter),
+            Part::Taken { .. } | Part::Reset { .. } => None,
+        }
+    }
+
+    /// The first write of a total.
+    pub(super) fn run(&self) -> Option<Dot> {
+        if let Part::Total { first, .. } = self.part { Some(Dot { counter: first, ..self.dot }) } else { None }
+    }
+}
+
+/// The elements of a JSON list.
+pub(super) fn elements_of(list: &str) -> Vec<&str> {
+    serde_json::from_str::<Vec<&RawValue>>(list).unwrap_or_default().into_iter().map(RawValue::get).collect()
+}
+
+impl Field {
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty() && self.children.is_empty()
+    }
+
+    fn latest(&self) -> Option<(Stamp, Dot, Shape)> {
+        let own = self.items.iter().rev().find_map(|item| Some((item.stamp, item.dot, item.shape()?)));
+        own.max(self.children.values().filter_map(Self::latest).max().map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
+    }
+
+    /// Where concurrent writes disagree about it, the latest decides. None: the field is not there.
+    pub(super) fn shape(&self) -> Option<Shape> {
+        self.latest().map(|(.., shape)| shape)
+    }
+
+    /// The latest value that was set, if it has this shape.
+    pub(super) fn base(&self, shape: Shape) -> Option<(Dot, &str)> {
+        let (item, json) = self
+            .items
+            .iter()
+            .rev()
+            .find_map(|item| if let Part::Value(json) = &item.part { Some((item, json.as_str())) } else { None })?;
+        (item.shape() == Some(shape)).then_some((item.dot, json))
+    }
+
+    pub(super) fn sum(&self) -> i128 {
+        let mut resets = BTreeMap::new();
+        for item in self.items.iter().filter(|_| !Mutant::ForgetARemovedTotal.is_on()) {
+            if let Part::Reset { first, last, sum } = item.part {
+                resets
+                    .entry(first)
+                    .and_modify(|known: &mut (u64, i128)| *known = (last, sum).max(*known))
+                    .or_insert((last, sum));
+            }
+        }
+        let base = self.base(Shape::Counter).and_then(|(_, json)| json.parse().ok()).unwrap_or(0);
+        let counted = |item: &Item| {
+            let Part::Total { sum, .. } = item.part else { return None };
+            Some(sum.saturating_sub(resets.get(&item.run()?).map_or(0, |(_, sum)| *sum)))
+        };
+        self.items.iter().filter_map(counted).fold(base, i128::saturating_add)
+    }
+
+    /// Those of the base in their order, then the others sorted.
+    pub(super) fn elements(&self) -> Vec<&str> {
+        let (base, mut put, mut taken) = (self.base(Shape::Set), BTreeSet::new(), BTreeSet::new());
+        for item in &self.items {
+            match &item.part {
+                Part::Element(element) => put.extend([element.as_str()]),
+                Part::Taken { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
+                    taken.extend([element.as_str()])
+                }
+                Part::Value(_) | Part::Taken { .. } | Part::Total { .. } | Part::Reset { .. } => {}
+            }
+        }
+        let mut all = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
+        all.retain(|element| {
+            let element: Cow<'_, str> = patch::canonical(element);
+            let stays = !taken.contains(&*element);
+            if stays {
+                put.remove(&*element);
+            }
+            stays
+        });
+        all.extend(put);
+        all
+    }
+
+    pub(super) fn json(&self) -> Option<String> {
+        let shape = self.shape()?;
+        Some(match (shape, self.items.as_slice()) {
+            (Shape::Plain | Shape::Counter | Shape::Set, [Item { part: Part::Value(json), .. }]) => json.clone(),
+            (Shape::Plain, _) => self.base(shape)?.1.to_owned(),
+            (Shape::Counter, _) => self.sum().to_string(),
+            (Shape::Set, _) => format!("[{}]", self.elements().join(",")),
+            (Shape::Map, _) => {
+                let member = |(name, child): (&String, &Self)| {
+                    Some([serde_json::to_string(name).ok()?, child.json()?].join(":"))
+                };
+                format!("{{{}}}", self.children.iter().filter_map(member).collect::<Vec<_>>().join(","))
+            }
+        })
+    }
+
+    /// The fields below this one, and all elements that were put.
+    pub(super) fn count(&self) -> usize {
+        let elements = self.items.iter().filter(|item| matches!(item.part, Part::Element(_))).count();
+        elements
+            + self
+                .children
+                .values()
+                .filter(|child| child.shape().is_some())
+                .map(|child| 1 + child.count())
+                .sum::<usize>()
+    }
+
+    pub(super) fn visit(&self, visit: &mut impl FnMut(&Item)) {
+        self.items.iter().for_each(&mut *visit);
+        self.children.values().for_each(|child| child.visit(visit));
+    }
+
+    /// What a context says of the values and elements here. Totals are left out: a counter has those of many old actors.
+    pub(super) fn context_within(&self, all: &Context) -> Context {
+        let mut context = Context::new();
+        self.visit(&mut |item| {
+            if matches!(item.part, Part::Value(_) | Part::Element(_)) {
+                context.add_run(all.run_of(item.dot.actor));
+            }
+        });
+        if context.parts() <= CONTEXT_ACTORS_MAX { context } else { Context::new() }
+    }
+
+    pub(super) fn merge((one, seen): (Self, &Context), (mut other, seen_there): (Self, &Context)) -> Self {
+        let is_news = |item: &Item, context: &Context| !context.covers(item.dot) || Mutant::MergeRevivesAnItem.is_on();
+        let mut items = one.items;
+        items.retain(|item| is_news(item, seen_there) || other.items.binary_search(item).is_ok());
+        items.extend(other.items.into_iter().filter(|item| is_news(item, seen)));
+        items.sort();
+        items.dedup();
+        let mut pairs: Vec<_> = one
+            .children
+            .into_iter()
+            .map(|(name, child)| (child, other.children.remove(&name).unwrap_or_default(), name))
+            .collect();
+        pairs.extend(other.children.into_iter().map(|(name, child)| (Self::default(), child, name)));
+        let merged = pairs.into_iter().map(|(one, other, name)| (name, Self::merge((one, seen), (other, seen_there))));
+        Self { items, children: merged.filter(|(_, child)| !child.is_empty()).collect() }
+    }
+
+    pub(super) fn is_sound(&self, context: &Context) -> bool {
+        self.items.is_sorted()
+            && self.items.iter().all(|item| item.dot.counter > 0 && context.covers(item.dot))
+            && self.children.values().all(|child| child.is_sound(context))
+    }
+}
+
+/// Stores the tree as a list of (depth, name, items), so that no bytes can make a reader recurse without a bound.
+pub(super) mod flat {
+    use serde::de::Error as _;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::{DEPTH_MAX, Field, Item};
+
+    fn list<'f>(field: &'f Field, depth: usize, name: &'f str, all: &mut Vec<(usize, &'f str, &'f [Item])>) {
+        all.push((depth, name, &field.items));
+        field.children.iter().for_each(|(name, child)| list(child, depth + 1, name, all));
+    }
+
+    pub(in crate::kv::map) fn serialize<S: Serializer>(root: &Field, to: S) -> Result<S::Ok, S::Error> {
+        let mut all = Vec::new();
+        list(root, 0, "", &mut all);
+        all.serialize(to)
+    }
+
+    pub(in crate::kv::map) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Field, D::Error> {
+        let mut root = Field::default();
+        for (depth, name, items) in Vec::<(usize, String, Vec<Item>)>::deserialize(from)? {
+            if depth == 0 {
+                root.items = items;
+                continue;
+            }
+            let parent = (1..depth).try_fold(&mut root, |field, _| field.children.values_mut().next_back());
+            let parent =
+                parent.filter(|_| depth <= DEPTH_MAX).ok_or_else(|| D::Error::custom("a field has no parent"))?;
+            parent.children.insert(name, Field { items, ..Field::default() });
+        }
+        Ok(root)
+    }
+}

@@ -1,0 +1,347 @@
+//! Records under operations, merges and limits.
+
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use ringfort_base::codec;
+use ringfort_base::id::OpId;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::kv::bucket::Kind;
+use crate::kv::object::Memory;
+
+const DAY_MS: u64 = 86_400_000;
+
+/// One owner of one key.
+#[derive(Debug, Clone)]
+struct Owner {
+    actor: Actor,
+    counter: u64,
+    now_ms: u64,
+    object: Object,
+}
+
+fn operations(json: &Value) -> Action {
+    Action::Patch(Patch::of_operations(json.to_string().as_bytes()).unwrap())
+}
+
+fn put(json: &str) -> Action {
+    Action::Put { content_type: String::new(), body: Blob(json.as_bytes().to_vec().into()), ttl_ms: None }
+}
+
+fn update(action: Action) -> Update {
+    let (basis, condition) = (Basis::Current, Condition::None);
+    Update { kind: Kind::Map, action, basis, condition, op: OpId(u128::MAX), keyed: false, op_until_ms: None }
+}
+
+impl Owner {
+    fn new(node: u64) -> Self {
+        let actor = Actor { node: NodeId(node), incarnation: Incarnation(u64::MAX - node) };
+        Self { actor, counter: 0, now_ms: 20_000 * DAY_MS, object: Object::default() }
+    }
+
+    fn apply(&mut self, update: &Update) -> Result<(), Refusal> {
+        self.counter += 1;
+        let memory = Memory { now_ms: 0, just_begun: false };
+        let mint = NewVersion {
+            actor: self.actor,
+            counter: self.counter,
+            now_ms: self.now_ms,
+            behind_ms: 0,
+            above: None,
+            memory,
+        };
+        match apply::apply(Some(&self.object), update, mint) {
+            Outcome::Applied { object, .. } => self.object = object,
+            Outcome::Duplicate { .. } => {}
+            Outcome::Refused(refusal) => return Err(refusal),
+        }
+        Ok(())
+    }
+
+    fn does(&mut self, action: Action) -> &mut Self {
+        self.apply(&update(action)).unwrap();
+        self
+    }
+
+    fn patch(&mut self, json: Value) -> &mut Self {
+        self.does(operations(&json))
+    }
+
+    fn fault(&mut self, action: Action) -> Fault {
+        let Err(Refusal::Field { fault, .. }) = self.apply(&update(action)) else { panic!("it is not refused") };
+        fault
+    }
+
+    fn hear(&mut self, other: &Self) -> &mut Self {
+        self.object = merge(&self.object, &other.object);
+        self
+    }
+
+    fn text(&self) -> &str {
+        std::str::from_utf8(body_of(&self.object, self.now_ms).unwrap_or(b"null")).unwrap()
+    }
+
+    fn shows(&self) -> Value {
+        serde_json::from_str(self.text()).unwrap()
+    }
+}
+
+/// What two owners show after each has changed the same record on its own. The second is the later one.
+fn after_a_split(start: Value, one: Action, other: Action) -> Value {
+    let (mut a, mut b) = (Owner::new(1), Owner::new(2));
+    b.hear(a.patch(start)).now_ms += 1000;
+    a.does(one).hear(b.does(other)).shows()
+}
+
+#[test]
+fn a_write_wins_over_a_concurrent_removal_and_what_the_removal_saw_stays_gone() {
+    let start = json!({ "n": { "add": 10 }, "tags": { "put": ["a", "b"] }, "in": { "x": { "set": 1 } } });
+    let cases = [
+        (json!({ "n": { "add": 1 } }), json!({ "n": { "add": 2 } }), "/n", json!(13)),
+        (json!({ "n": { "add": 1 } }), json!({ "n": { "remove": true } }), "/n", json!(1)),
+        (json!({ "n": { "add": 1 } }), json!({ "n": { "set": 100 } }), "/n", json!(101)),
+        (json!({ "n": { "set": 1 } }), json!({ "n": { "set": "later" } }), "/n", json!("later")),
+        (json!({ "tags": { "put": ["a"] } }), json!({ "tags": { "remove": ["a", "b"] } }), "/tags", json!(["a"])),
+        (json!({ "tags": { "put": ["c"] } }), json!({ "tags": { "remove": true } }), "/tags", json!(["c"])),
+        (json!({ "in": { "y": { "add": 2 } } }), json!({ "in": { "remove": true } }), "/in", json!({ "y": 2 })),
+        (json!({ "new": { "add": 1 } }), json!({ "new": { "put": [1] } }), "/new", json!([1])),
+    ];
+    for (one, other, field, expected) in cases {
+        let shown = after_a_split(start.clone(), operations(&one), operations(&other));
+        assert_eq!(shown.pointer(field), Some(&expected), "{one} beside {other}");
+    }
+    assert_eq!(after_a_split(start, operations(&json!({ "n": { "add": 1 } })), Action::Delete), json!({ "n": 1 }));
+}
+
+#[test]
+fn plain_json_goes_on_as_counters_and_sets() {
+    let start = json!({ "n": { "set": 3 }, "tags": { "set": ["z", "y", "x"] } });
+    let (one, other) = (
+        json!({ "n": { "add": 1 }, "tags": { "remove": ["z"] } }),
+        json!({ "n": { "add": 1 }, "tags": { "remove": ["y"], "put": ["a"] } }),
+    );
+    assert_eq!(after_a_split(start, operations(&one), operations(&other)), json!({ "n": 5, "tags": ["x", "a"] }));
+    let written =
+        "\u{feff} {\"z\": [2, 1, 2, {\"a b\": null}],\r\n \"big\": 1.10e400, \"text\": \"a \\\" \\\\\", \"none\": {}}";
+    let mut owner = Owner::new(1);
+    assert_eq!(
+        owner.does(put(written)).text(),
+        r#"{"big":1.10e400,"none":{},"text":"a \" \\","z":[2,1,2,{"a b":null}]}"#
+    );
+    owner.does(put(r#"{"tags":["\u00e4","b"]}"#)).patch(json!({ "tags": { "remove": ["ä", "b"] } }));
+    assert_eq!(owner.shows(), json!({ "tags": [] }));
+}
+
+#[test]
+fn a_removal_with_a_context_leaves_what_came_after_that_read() {
+    let mut owner = Owner::new(1);
+    let read = client_context(&owner.patch(json!({ "tags": { "put": ["a", "b"] } })).object);
+    owner.patch(json!({ "tags": { "put": ["a"] }, "name": { "set": "Ann" } }));
+    owner.apply(&Update { basis: Basis::Read(Some(read)), ..update(Action::Delete) }).unwrap();
+    assert_eq!(owner.shows(), json!({ "tags": ["a"], "name": "Ann" }));
+}
+
+#[test]
+fn a_merge_patch_follows_the_examples_of_the_rfc() {
+    let examples = [
+        (r#"{"a":"b"}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
+        (r#"{"a":"b"}"#, r#"{"a":null}"#, "{}"),
+        (r#"{"a":["b"]}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#),
+        (r#"{"a":"c"}"#, r#"{"a":["b"]}"#, r#"{"a":["b"]}"#),
+        (r#"{"a":{"b":"c"}}"#, r#"{"a":{"b":"d","c":null}}"#, r#"{"a":{"b":"d"}}"#),
+        (r#"{"a":[{"b":"c"}]}"#, r#"{"a":[1]}"#, r#"{"a":[1]}"#),
+        (r#"{"e":null}"#, r#"{"a":1}"#, r#"{"a":1,"e":null}"#),
+        ("{}", r#"{"a":{"bb":{"ccc":null}}}"#, r#"{"a":{"bb":{}}}"#),
+        (r#"{"a":5,"b":{"c":1}}"#, r#"{"a":{"x":1},"b":{"c":null}}"#, r#"{"a":{"x":1},"b":{}}"#),
+    ];
+    for (old, patch, new) in examples {
+        let patch = Action::Patch(Patch::of_merge_patch(patch.as_bytes()).unwrap());
+        assert_eq!(Owner::new(1).does(put(old)).does(patch).text(), new);
+    }
+}
+
+#[test]
+fn what_does_not_fit_is_refused_whole() {
+    let mut owner = Owner::new(1);
+    let before = owner
+        .patch(json!({ "name": { "set": "Ann" }, "n": { "add": i64::MAX }, "half": { "set": 0.5 } }))
+        .object
+        .clone();
+    let cases = [
+        (json!({ "a": { "add": 1 }, "name": { "add": 1 } }), Fault::NoCounter),
+        (json!({ "half": { "add": 1 } }), Fault::NoCounter),
+        (json!({ "n": { "put": [1] } }), Fault::NoSet),
+        (json!({ "name": { "first": { "set": 1 } } }), Fault::NoMap),
+        (json!({ "n": { "add": 1 } }), Fault::Overflow),
+        (json!({ "new": { "add": -1, "least": 0 } }), Fault::TooLow),
+        (json!({ "new": { "add": 2, "most": 1 } }), Fault::TooHigh),
+        (json!({ "tags": { "put": (3..ITEMS_MAX).collect::<Vec<_>>() } }), Fault::TooManyItems),
+        (json!({ "long": { "set": "x".repeat(BYTES_MAX) } }), Fault::TooLarge),
+        (json!({ "/1/2/3/4/5/6/7/8": { "set": { "9": 1 } } }), Fault::TooDeep),
+    ];
+    for (patch, fault) in cases {
+        assert_eq!((owner.fault(operations(&patch)), &owner.object), (fault, &before), "{patch:.80}");
+    }
+    assert_eq!(owner.fault(put("[1]")), Fault::NoObject);
+    let no_patches = [
+        r#"[]"#,
+        r#"{"a":1}"#,
+        r#"{"a":{}}"#,
+        r#"{"a":{"add":1.5}}"#,
+        r#"{"a":{"least":1}}"#,
+        r#"{"a":{"add":1,"set":1}}"#,
+        r#"{"a":{"put":[[1]]}}"#,
+        r#"{"a":{"remove":false}}"#,
+    ];
+    assert_eq!(no_patches.iter().find(|text| Patch::of_operations(text.as_bytes()).is_ok()), None);
+}
+
+#[test]
+fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
+    let (mut a, mut b) = (Owner::new(1), Owner::new(2));
+    a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
+    a.hear(b.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } })));
+    assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
+    assert_eq!(a.fault(operations(&json!({ "tags": { "put": ["more"] } }))), Fault::TooManyItems);
+    a.patch(json!({ "n": { "add": -1 }, "tags": { "remove": [0] } }));
+}
+
+#[test]
+fn ten_years_of_weekly_restarts_reach_no_limit() {
+    let mut owner = Owner::new(1);
+    for life in 0..3 * 520 {
+        owner.actor = Actor { node: NodeId(life % 3), incarnation: Incarnation(u64::MAX - life) };
+        owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": life } }));
+    }
+    assert_eq!(owner.shows(), json!({ "visits": 1560, "name": 1559 }));
+    assert!(owner.object.bytes_about() < 64 * 1024 && client_context(&owner.object).parts() == 1);
+}
+
+#[test]
+fn removed_counters_leave_nothing_after_a_month() {
+    let mut owner = Owner::new(1);
+    let mut sizes = (1000..1200).map(|day| {
+        owner.now_ms += DAY_MS;
+        owner
+            .patch(json!({ format!("d{day}"): { "add": 1 }, format!("d{}", day - 1): { "remove": true } }))
+            .object
+            .bytes_about()
+    });
+    let (early, late) = (sizes.nth(40).unwrap(), sizes.last().unwrap());
+    assert!(late < early + 100, "{early} {late}");
+}
+
+#[test]
+fn an_expired_record_begins_again() {
+    let (mut owner, add) = (Owner::new(1), operations(&json!({ "n": { "add": 1 } })).living(Some(1000)));
+    assert_eq!(owner.does(add.clone()).does(add.clone()).shows(), json!({ "n": 2 }));
+    owner.now_ms += 1000;
+    assert_eq!(owner.shows(), Value::Null);
+    assert_eq!(owner.does(add).shows(), json!({ "n": 1 }));
+}
+
+#[test]
+fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number() {
+    let mut owner = Owner::new(1);
+    let named = |name, amount: i64| Update {
+        op: OpId(name),
+        keyed: true,
+        op_until_ms: Some(1000),
+        ..update(operations(&json!({ "n": { "add": amount } })))
+    };
+    (0..300).chain(300 - 256..300).for_each(|name| owner.apply(&named(name, 1)).unwrap());
+    assert_eq!((owner.shows(), owner.apply(&named(299, 2))), (json!({ "n": 300 }), Err(Refusal::OpReused)));
+}
+
+#[test]
+fn stored_bytes_are_the_same_as_ever() {
+    let mut owner = Owner::new(1);
+    owner.patch(json!({ "n": { "add": 7 }, "tags": { "set": [1] } }));
+    owner
+        .patch(json!({ "n": { "remove": true }, "in": { "n": { "add": -2 } }, "tags": { "put": [2], "remove": [1] } }));
+    assert_eq!(codec::hex(&postcard::to_stdvec(&owner.object).unwrap()), "0101feffffffffffffffff0102000200b1c1a3f3b3be9984af01ecefa086f2dce1911f81808080b89a95c9010000106170706c696361\
+         74696f6e2f6a736f6e1a7b22696e223a7b226e223a2d327d2c2274616773223a5b325d7d01feffffffffffffffff010281808080b89a\
+         95c90101000000b60101050000000102696e0002016e0181808080b89a95c90101feffffffffffffffff010203020301016e01818080\
+         80b89a95c90101feffffffffffffffff01020401feffffffffffffffff0101010e0104746167730380808080b89a95c90101feffffff\
+         ffffffffff010100035b315d81808080b89a95c90101feffffffffffffffff010201013281808080b89a95c90101feffffffffffffff\
+         ff01020201feffffffffffffffff010101310181808080b89a95c9010000");
+    assert_eq!(owner.shows(), json!({ "in": { "n": -2 }, "tags": [2] }));
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Write(usize, Action),
+    Hear(usize, usize),
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let field = prop::sample::select(vec!["/a", "/b", "/a/x", "/a/x/y"]);
+    let operation = prop_oneof![
+        (-3..4_i64).prop_map(|amount| json!({ "add": amount })),
+        (0..3_u8).prop_map(|tag| json!({ "put": [tag] })),
+        (0..3_u8).prop_map(|tag| json!({ "remove": [tag] })),
+        prop::sample::select(vec![json!(5), json!("text"), json!([2, 0]), json!({ "x": 1 }), json!({})])
+            .prop_map(|it| json!({ "set": it })),
+        Just(json!({ "remove": true })),
+    ];
+    let action = prop_oneof![
+        12 => (field, operation).prop_map(|(field, operation)| operations(&json!({ field: operation }))),
+        1 => Just(Action::Delete),
+        1 => Just(put(r#"{"a":1}"#).living(Some(DAY_MS))),
+    ];
+    let step = prop_oneof![
+        3 => (0..3_usize, action).prop_map(|(at, action)| Step::Write(at, action)),
+        1 => (0..3_usize, 0..3_usize).prop_map(|(at, from)| Step::Hear(at, from)),
+    ];
+    prop::collection::vec(step, 0..40)
+}
+
+fn play(steps: Vec<Step>) -> [Owner; 3] {
+    let mut owners = [1, 2, 3].map(Owner::new);
+    for (op, step) in (0..).zip(steps) {
+        match step {
+            Step::Write(at, action) => {
+                let update = Update { op: OpId(op), keyed: op % 3 == 0, op_until_ms: Some(1000), ..update(action) };
+                let _may_not_fit = owners[at].apply(&update);
+            }
+            Step::Hear(at, from) => {
+                let from = owners[from].clone();
+                owners[at].hear(&from);
+            }
+        }
+    }
+    owners
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 500, rng_seed: RngSeed::Fixed(38), failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
+        let [a, b, c] = play(steps).map(|owner| owner.object);
+        let (ab, all) = (merge(&a, &b), merge(&a, &merge(&b, &c)));
+        prop_assert_eq!(&ab, &merge(&b, &a));
+        prop_assert_eq!(&merge(&ab, &c), &all);
+        prop_assert_eq!(&merge(&a, &a), &a);
+        prop_assert_eq!(&merge(&ab, &b), &ab);
+        prop_assert!(all.siblings.is_empty() || is_sound(&all));
+        let rank = |object| version(object).map(|version| (version.stamp, version.dot));
+        prop_assert!(a.context == all.context || rank(&a) < rank(&all));
+    }
+
+    /// After any history, also one of clashing types, an owner's next write does what it would do to the JSON that it shows.
+    #[test]
+    fn a_write_acts_on_what_the_record_shows(steps in steps(), more in steps()) {
+        let [mut a, b, c] = play(steps);
+        a.hear(&b).hear(&c);
+        for step in more {
+            let Step::Write(_, Action::Patch(patch)) = step else { continue };
+            let expected = patch_plain(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));
+            let shown = a.apply(&update(Action::Patch(patch))).map(|()| a.text().to_owned());
+            // A set keeps the order of its base, and an export makes all elements the base.
+            let sorted = |json: String| { let mut bytes = json.into_bytes(); bytes.sort_unstable(); bytes };
+            prop_assert_eq!(shown.clone().map(sorted), expected.clone().map(sorted), "{:?} {:?}", shown, expected);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! JSON pointers (RFC 6901), and the value that one names within a document.
+
+use std::fmt;
+
+use serde::Deserialize;
+use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+/// The names that lead to a field. Users give a pointer, or the plain name of a field at the top.
+///
+/// # Errors
+/// A sentence.
+pub fn of_field(field: &str) -> Result<Vec<String>, String> {
+    let Some(pointer) = field.strip_prefix('/') else { return Ok(vec![field.to_owned()]) };
+    if pointer.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1'])) {
+        return Err("in a JSON pointer, write `~` as `~0` and `/` as `~1`".to_owned());
+    }
+    Ok(pointer.split('/').map(|name| name.replace("~1", "/").replace("~0", "~")).collect())
+}
+
+#[must_use]
+pub fn join(path: &[String]) -> String {
+    path.iter().flat_map(|name| ["/".to_owned(), name.replace('~', "~0").replace('/', "~1")]).collect()
+}
+
+/// The JSON at a path; none where nothing is, or the bytes are no JSON. It builds no tree, because each write pays for it.
+#[must_use]
+pub fn find<'j>(json: &'j [u8], path: &[String]) -> Option<&'j str> {
+    let json = std::str::from_utf8(json).ok()?.trim_start_matches('\u{feff}');
+    path.iter().try_fold(json, |json, name| {
+        let found = if json.trim_start().starts_with('[') {
+            *serde_json::from_str::<Vec<&RawValue>>(json).ok()?.get(name.parse::<usize>().ok()?)?
+        } else {
+            let mut from = serde_json::Deserializer::from_str(json);
+            from.deserialize_map(Member(name)).ok().filter(|_| from.end().is_ok())??
+        };
+        Some(found.get())
+    })
+}
+
+struct Member<'n>(&'n str);
+
+/// Borrows a name that has no escapes.
+#[derive(Deserialize)]
+struct Name<'j>(#[serde(borrow)] std::borrow::Cow<'j, str>);
+
+impl<'j> Visitor<'j> for Member<'_> {
+    type Value = Option<&'j RawValue>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'j>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        let mut found = None;
+        while let Some(Name(name)) = members.next_key()? {
+            if name == self.0 {
+                found = Some(members.next_value()?);
+            } else {
+                members.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{find, join, of_field};
+
+    #[test]
+    fn the_examples_of_the_rfc_find_their_values() {
+        let json = br#"{"foo": ["bar", "baz"], "": 0, "a/b": 1, "i\\j": 5, "k\"l": 6, " ": 7, "m~n": 8}"#;
+        let all = [
+            ("/foo/1", "\"baz\""),
+            ("/", "0"),
+            ("/a~1b", "1"),
+            ("/i\\j", "5"),
+            ("/k\"l", "6"),
+            ("/ ", "7"),
+            ("/m~0n", "8"),
+        ];
+        for (pointer, value) in all {
+            let path = of_field(pointer).unwrap();
+            assert_eq!((find(json, &path), join(&path)), (Some(value), pointer.to_owned()));
+        }
+        assert_eq!(find(json, &of_field("a/b").unwrap()), Some("1"));
+        assert_eq!(find(json, &of_field("/foo/2").unwrap()), None);
+        assert_eq!(find(br#"{"a":1} x"#, &of_field("a").unwrap()), None);
+        assert!(of_field("/m~n").is_err());
+    }
+}

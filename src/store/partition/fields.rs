@@ -1,0 +1,146 @@
+//! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only while there is an index.
+//! Queries read it here, and [`keeper`] writes it.
+//!
+//! ```text
+//! [0: u64]                         → version · the indexes, each with the partitions that are built
+//! [id of the index: u64][position] → [partition: u8]
+//! ```
+//! All of it is derived from the objects. So a tree that is missing or damaged is thrown away and built again.
+
+pub(crate) mod keeper;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::PartitionId;
+use ringfort_proto::kv::index::{self, Candidates, IndexResponse, Search};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::rows::{Partitions, Way};
+
+use super::Store;
+use super::scan::end_of_bucket;
+use crate::disk::Disk;
+use crate::index::fjall::FjallIndex;
+use crate::index::{Index, IndexError};
+
+/// Rows that one search looks at. Those of other partitions or prefixes count too.
+const LOOKED_AT_MAX: usize = 50_000;
+/// Of the positions in one answer.
+const ANSWER_BYTES_MAX: usize = 512 * 1024;
+
+/// By id, each with the partitions that are built.
+type Built = BTreeMap<u64, (index::Index, Partitions)>;
+
+/// What the keeper shares with queries.
+#[derive(Default)]
+pub struct Fields {
+    tree: RwLock<Option<FjallIndex>>,
+    built: Mutex<Built>,
+    /// The indexes of the control state, until the keeper takes them.
+    wanted: Mutex<Option<Vec<index::Index>>>,
+    is_damaged: AtomicBool,
+    /// Why the tree was thrown away last, until it is whole again.
+    failure: Mutex<Option<String>>,
+}
+
+fn row(id: u64, position: &[u8]) -> Vec<u8> {
+    [&id.to_be_bytes(), position].concat()
+}
+
+impl Fields {
+    /// The partitions in which an index is built.
+    #[must_use]
+    pub fn built(&self, index: &index::Index) -> Partitions {
+        self.built.lock().get(&index.id()).map(|(_, built)| *built).unwrap_or_default()
+    }
+
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    /// Bytes on disk.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.tree.try_read().and_then(|tree| tree.as_ref().map(Index::bytes)).unwrap_or(0)
+    }
+
+    pub(super) fn set_short_of_space(&self, is_short: bool) {
+        self.tree.try_read().iter().flat_map(|tree| tree.as_ref()).for_each(|tree| tree.set_short_of_space(is_short));
+    }
+}
+
+fn scan(tree: &FjallIndex, search: &Search) -> Result<Candidates, IndexError> {
+    let (id, mut found, mut looked_at, mut bytes) = (search.index.id(), Candidates::default(), 0, 0);
+    let (from, to) = (row(id, &search.span.from.0), row(id, &search.span.to.0));
+    let mut visit = |row: &[u8], partition: &[u8]| {
+        let position = row.get(size_of::<u64>()..).unwrap_or_default();
+        let is_asked = partition.first().is_some_and(|partition| search.partitions.contains(PartitionId(*partition)));
+        if is_asked && index::key_of(position).is_some_and(|key| key.starts_with(&search.prefix.0)) {
+            found.positions.push(Blob(position.to_vec().into()));
+            bytes += position.len();
+        }
+        looked_at += 1;
+        if found.positions.len() < search.limit as usize && looked_at < LOOKED_AT_MAX && bytes < ANSWER_BYTES_MAX {
+            return ControlFlow::Continue(());
+        }
+        found.reached = Some(Blob(position.to_vec().into()));
+        ControlFlow::Break(())
+    };
+    match search.span.way {
+        _ if from >= to => {}
+        Way::Forward => tree.scan(&from, &to, &mut visit)?,
+        Way::Back => tree.scan_back(&from, &to, &mut visit)?,
+    }
+    Ok(found)
+}
+
+impl<D: Disk, I: Index> Store<D, I> {
+    #[must_use]
+    pub fn fields(&self) -> &Fields {
+        &self.shared.fields
+    }
+
+    /// Builds the indexes that are new, and removes those that are not among these.
+    pub fn keep_indexes(&self, all: Vec<index::Index>) {
+        *self.shared.fields.wanted.lock() = Some(all);
+        self.progress.wake();
+    }
+
+    /// The next positions of the objects that the main index had when this began. Blocks.
+    #[must_use]
+    pub fn search(&self, search: &Search) -> IndexResponse {
+        let (fields, bucket) = (&self.shared.fields, search.index.bucket);
+        let is_lost = |partition: &PartitionId| {
+            let from = IndexKey::in_partition(*partition, bucket, &[]);
+            self.shared.unreadable.overlaps(from.as_bytes(), &end_of_bucket(*partition, bucket))
+        };
+        let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
+        if !lost.is_empty() {
+            return IndexResponse::Without(lost);
+        }
+        let (tree, built) = (fields.tree.read(), fields.built(&search.index));
+        let unbuilt: Partitions = search.partitions.iter().filter(|partition| !built.contains(*partition)).collect();
+        let Some(found) = tree.as_ref().filter(|_| unbuilt.is_empty()).map(|tree| scan(tree, search)) else {
+            return IndexResponse::Building(unbuilt);
+        };
+        // The keeper takes an index out of `built` before it removes a row.
+        let is_kept = fields.built(&search.index).common(built) == built;
+        drop(tree);
+        match found {
+            Ok(found) if is_kept => return IndexResponse::Found(found),
+            Ok(_) => {}
+            Err(error) => {
+                *fields.failure.lock() = Some(error.to_string());
+                fields.is_damaged.store(true, Ordering::Release);
+                self.progress.wake();
+            }
+        }
+        IndexResponse::Building(search.partitions)
+    }
+}

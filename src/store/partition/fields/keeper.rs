@@ -1,0 +1,298 @@
+//! Keeps the rows of indexes in step with the objects. It runs on the thread that writes the main index, so a build and a
+//! write never meet.
+//!
+//! After a crash, each object that the journal replays gets its rows again, and the rows of all others were proven with them.
+//! The row of a value that was replaced just before a crash may stay. It costs a query one read, and is never a hit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_base::{codec, time};
+use ringfort_proto::kv::index;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Partitions;
+
+use super::{Built, Fields, row};
+use crate::index::fjall::{FjallIndex, from_io};
+use crate::index::{Change, Index, IndexError};
+use crate::partition::scan::end_of_bucket;
+
+const VERSION: u8 = 1;
+const LIST: [u8; 8] = [0; 8];
+/// Objects or rows of one step. Writes wait for no more than that.
+const STEP: usize = 2000;
+const STEP_BYTES: usize = 4 * 1024 * 1024;
+/// After the tree has failed, or an object could not be read.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// Rows to add, each with its partition, and rows to remove.
+type Rows = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
+
+pub(crate) struct Keeper {
+    pub(crate) shared: Arc<Fields>,
+    /// None: the store has no place for indexes.
+    dir: Option<PathBuf>,
+    wanted: Vec<index::Index>,
+    /// The indexes that get rows, with their ids.
+    kept: BTreeMap<BucketId, Vec<(u64, index::Index)>>,
+    /// The index that is being built, and the last place that it has.
+    cursor: Option<(u64, Vec<u8>)>,
+    /// Partitions of indexes that wait for `retry_at`, because an object is damaged.
+    skipped: BTreeSet<(u64, PartitionId)>,
+    /// From where rows of removed indexes may be left.
+    sweep_from: Option<Vec<u8>>,
+    retry_at: Option<Instant>,
+    is_dirty: bool,
+}
+
+fn read_list(tree: &FjallIndex) -> Option<Built> {
+    codec::unseal(VERSION, &LIST, &tree.get(&LIST).ok()??).ok()
+}
+
+fn remove_dir(dir: &Path) -> io::Result<()> {
+    fs::remove_dir_all(dir).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+impl Keeper {
+    /// # Errors
+    /// A tree that cannot be used cannot be removed either.
+    pub(crate) fn open(dir: Option<PathBuf>) -> Result<Self, IndexError> {
+        let (shared, wanted, kept, cursor, skipped, sweep_from) = Default::default();
+        let mut keeper =
+            Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, is_dirty: false };
+        let Some(dir) = keeper.dir.clone().filter(|dir| dir.exists()) else { return Ok(keeper) };
+        let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir)).ok().and_then(Result::ok);
+        match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
+            Some((built, tree)) => {
+                *keeper.shared.tree.write() = Some(tree);
+                keeper.wanted = built.values().map(|(index, _)| index.clone()).collect();
+                keeper.publish(built);
+            }
+            None => keeper.discard()?,
+        }
+        Ok(keeper)
+    }
+
+    fn publish(&mut self, built: Built) {
+        self.kept.clear();
+        for (id, (index, _)) in &built {
+            self.kept.entry(index.bucket).or_default().push((*id, index.clone()));
+        }
+        self.sweep_from = (!built.is_empty()).then(|| row(1, &[]));
+        self.cursor.take_if(|(id, _)| !built.contains_key(id));
+        *self.shared.built.lock() = built;
+    }
+
+    /// Removes the tree durably. No later start may find it, because it misses the writes from now on.
+    fn discard(&mut self) -> Result<(), IndexError> {
+        self.publish(Built::new());
+        (*self.shared.tree.write(), self.is_dirty) = (None, false);
+        self.shared.is_damaged.store(false, Ordering::Release);
+        let Some(dir) = self.dir.as_ref().filter(|dir| dir.exists()) else { return Ok(()) };
+        let aside = dir.with_extension("old");
+        let removed = remove_dir(&aside).and_then(|()| fs::rename(dir, &aside));
+        let synced = removed.and_then(|()| dir.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all()));
+        synced.and_then(|()| remove_dir(&aside)).map_err(|error| from_io(&error))
+    }
+
+    /// A failure of this tree must not stop the main index.
+    fn or_discard(&mut self, result: Result<(), IndexError>) -> Result<(), IndexError> {
+        let Err(error) = result else { return Ok(()) };
+        tracing::warn!(%error, "the indexes on fields cannot be written; they are built again");
+        (*self.shared.failure.lock(), self.retry_at) = (Some(error.to_string()), Some(time::mono() + RETRY_AFTER));
+        self.discard()
+    }
+
+    fn write(&mut self, rows: &Rows) -> Result<(), IndexError> {
+        let mut changes: Vec<Change<'_>> = rows
+            .iter()
+            .map(|(place, value)| Change { place, object: value.as_ref().map(<[u8; 1]>::as_slice) })
+            .collect();
+        // A search in between must find a changed key under one of its values.
+        changes.sort_by_key(|change| change.object.is_none());
+        self.is_dirty |= !changes.is_empty();
+        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.apply(&changes))
+    }
+
+    fn write_list(&mut self) -> Result<(), IndexError> {
+        let list = codec::seal(VERSION, &LIST, &*self.shared.built.lock());
+        self.is_dirty = true;
+        self.shared
+            .tree
+            .read()
+            .as_ref()
+            .map_or(Ok(()), |tree| tree.apply(&[Change { place: &LIST, object: Some(&list) }]))
+    }
+
+    /// Changes the rows of objects that `objects` is about to get. Of several changes of a place, the last counts.
+    pub(crate) fn follow(
+        &mut self,
+        objects: &impl Index,
+        changes: &[Change<'_>],
+        is_replay: bool,
+    ) -> Result<(), IndexError> {
+        if self.kept.is_empty() {
+            return Ok(());
+        }
+        let (mut rows, mut seen) = (Rows::new(), BTreeSet::new());
+        for change in changes.iter().rev() {
+            let place = IndexKey::of_record(change.place);
+            let Some(indexes) = self.kept.get(&place.bucket()).filter(|_| seen.insert(change.place)) else { continue };
+            let old = objects.get(change.place).ok().flatten();
+            let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&place, bytes?).ok());
+            for (id, index) in indexes {
+                let [old, new] = [&old, &new]
+                    .map(|it| it.as_ref().map(|it| index.positions(place.user_key(), it)).unwrap_or_default());
+                rows.extend(old.difference(&new).map(|position| (row(*id, position), None)));
+                // In a replay, the main index may have got further than this tree.
+                let added = new.iter().filter(|position| is_replay || !old.contains(*position));
+                rows.extend(added.map(|position| (row(*id, position), Some([place.partition().0]))));
+            }
+        }
+        let written = self.write(&rows);
+        self.or_discard(written)
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    /// Returns when all rows so far are durable, or the tree is gone.
+    pub(crate) fn settle(&mut self) -> Result<(), IndexError> {
+        let deadline = time::mono() + INDEX_STALL_EXIT / 2;
+        let settled = self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.settle(deadline));
+        self.is_dirty = false;
+        self.or_discard(settled)
+    }
+
+    fn next_unbuilt(&self) -> Option<(u64, index::Index, PartitionId)> {
+        self.shared.built.lock().iter().filter(|(_, (_, built))| *built != Partitions::ALL).find_map(
+            |(id, (index, built))| {
+                let is_open = |it: &PartitionId| !built.contains(*it) && !self.skipped.contains(&(*id, *it));
+                Some((*id, index.clone(), PartitionId::all().find(is_open)?))
+            },
+        )
+    }
+
+    /// When [`Self::step`] has work. Without room it only removes.
+    pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
+        let is_told = self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
+        if is_told || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some()) {
+            return Some(time::mono());
+        }
+        self.retry_at.filter(|_| has_room)
+    }
+
+    pub(crate) fn step(&mut self, objects: &impl Index) -> Result<(), IndexError> {
+        let wanted = self.shared.wanted.lock().take();
+        let done = if self.shared.is_damaged.load(Ordering::Acquire) {
+            tracing::warn!(error = self.shared.failure(), "the indexes on fields are damaged; they are built again");
+            self.wanted = wanted.unwrap_or_else(|| self.wanted.clone());
+            self.discard()?;
+            self.adopt()
+        } else if let Some(wanted) = wanted {
+            self.wanted = wanted;
+            self.adopt()
+        } else if self.retry_at.take_if(|at| *at <= time::mono()).is_some() {
+            self.skipped.clear();
+            self.adopt()
+        } else if let Some((id, index, partition)) = self.next_unbuilt() {
+            self.build(objects, id, &index, partition)
+        } else {
+            self.sweep()
+        };
+        self.or_discard(done)
+    }
+
+    fn adopt(&mut self) -> Result<(), IndexError> {
+        let Some(dir) = self.dir.as_ref().filter(|_| !self.wanted.is_empty()) else {
+            *self.shared.failure.lock() = None;
+            return self.discard();
+        };
+        if self.shared.tree.read().is_none() {
+            let tree = FjallIndex::create(dir)?;
+            *self.shared.tree.write() = Some(tree);
+        }
+        let built: Built =
+            self.wanted.iter().map(|index| (index.id(), (index.clone(), self.shared.built(index)))).collect();
+        if built == *self.shared.built.lock() {
+            return Ok(());
+        }
+        self.publish(built);
+        self.write_list()
+    }
+
+    /// Adds the rows of the next objects of one partition.
+    fn build(
+        &mut self,
+        objects: &impl Index,
+        id: u64,
+        index: &index::Index,
+        partition: PartitionId,
+    ) -> Result<(), IndexError> {
+        let start = IndexKey::in_partition(partition, index.bucket, &[]).as_bytes().to_vec();
+        let from = match self.cursor.take() {
+            Some((of, last)) if of == id && last.starts_with(&start) => [last, vec![0]].concat(),
+            Some(_) | None => start,
+        };
+        let (mut rows, mut count, mut bytes, mut last, mut is_readable) = (Rows::new(), 0, 0, None, true);
+        let scanned = objects.scan(&from, &end_of_bucket(partition, index.bucket), &mut |stored, sealed| {
+            let place = IndexKey::of_record(stored);
+            let Ok(object) = Object::decode(&place, sealed) else {
+                is_readable = false;
+                return ControlFlow::Break(());
+            };
+            rows.extend(index.positions(place.user_key(), &object).iter().map(|it| (row(id, it), Some([partition.0]))));
+            (count, bytes) = (count + 1, bytes + sealed.len());
+            last = (count.max(rows.len()) >= STEP || bytes >= STEP_BYTES).then(|| stored.to_vec());
+            if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        self.write(&rows)?;
+        if scanned.is_err() || !is_readable {
+            self.skipped.insert((id, partition));
+            self.retry_at.get_or_insert(time::mono() + RETRY_AFTER);
+            *self.shared.failure.lock() = Some(format!("a value in partition {partition} is damaged"));
+        } else if let Some(last) = last {
+            self.cursor = Some((id, last));
+        } else {
+            let mut all = self.shared.built.lock();
+            all.entry(id).and_modify(|(_, built)| built.insert(partition));
+            let is_built = all.get(&id).is_some_and(|(_, built)| *built == Partitions::ALL);
+            if all.values().all(|(_, built)| *built == Partitions::ALL) {
+                *self.shared.failure.lock() = None;
+            }
+            drop(all);
+            // The list has all indexes of the cluster, so it is not written for each partition.
+            if is_built || partition.0 % 32 == 31 {
+                self.write_list()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the next rows of an index that is gone, or passes one that is not.
+    fn sweep(&mut self) -> Result<(), IndexError> {
+        let (Some(from), mut rows, mut next) = (self.sweep_from.take(), Rows::new(), None) else { return Ok(()) };
+        let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
+        let mut visit = |place: &[u8], _: &[u8]| {
+            let id = place.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
+            if kept.contains(&id) || rows.len() >= STEP {
+                next = if kept.contains(&id) { id.checked_add(1).map(|id| row(id, &[])) } else { Some(place.to_vec()) };
+                return ControlFlow::Break(());
+            }
+            rows.insert(place.to_vec(), None);
+            ControlFlow::Continue(())
+        };
+        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.scan(&from, &[u8::MAX; 4096], &mut visit))?;
+        self.sweep_from = next;
+        self.write(&rows)
+    }
+}

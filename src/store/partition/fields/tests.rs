@@ -1,0 +1,135 @@
+//! The keeper's rows follow the objects through a build, a crash and a removal.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use ringfort_base::id::BucketId;
+use ringfort_proto::kv::index::{Definition, Selection, Type};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Content, Sibling, Stamp};
+use ringfort_proto::kv::strong::cell::{self, Ballot};
+
+use super::keeper::Keeper;
+use super::*;
+use crate::index::Change;
+use crate::index::memory::MemoryIndex;
+
+const BUCKET: BucketId = BucketId(3);
+
+fn index_of(field: &str) -> index::Index {
+    index::Index::new(BUCKET, &Definition { field: field.to_owned(), of_type: Type::Text })
+}
+
+struct Bench {
+    keeper: Keeper,
+    objects: Arc<MemoryIndex>,
+}
+
+impl Bench {
+    fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
+        Self { keeper: Keeper::open(Some(dir.join("fields"))).unwrap(), objects: Arc::clone(objects) }
+    }
+
+    fn write(&mut self, key: &str, value: Option<&str>, is_replay: bool) {
+        let place = IndexKey::new(BUCKET, &Key::new(key.into()).unwrap());
+        let object = value.map(|value| {
+            let body = Blob(format!(r#"{{"a":"{value}","b":"{value}"}}"#).into_bytes().into());
+            let content = Content::Value { content_type: String::new(), body };
+            cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: None, content }).encode(&place)
+        });
+        let changes = [Change { place: place.as_bytes(), object: object.as_deref() }];
+        self.keeper.follow(&*self.objects, &changes, is_replay).unwrap();
+        self.objects.apply(&changes).unwrap();
+    }
+
+    fn want(&self, fields: &[&str]) {
+        *self.keeper.shared.wanted.lock() = Some(fields.iter().map(|field| index_of(field)).collect());
+    }
+
+    /// Whether there was work.
+    fn step(&mut self) -> bool {
+        let is_due = self.keeper.due(true).is_some_and(|due| due <= ringfort_base::time::mono());
+        is_due.then(|| self.keeper.step(&*self.objects).unwrap()).is_some()
+    }
+
+    fn work(&mut self, fields: &[&str]) {
+        self.want(fields);
+        while self.step() {}
+    }
+
+    fn rows(&self, field: &str) -> BTreeSet<String> {
+        let span = Selection::default().span(Way::Forward);
+        let search = Search {
+            index: index_of(field),
+            partitions: Partitions::ALL,
+            prefix: Blob::default(),
+            span,
+            limit: u32::MAX,
+        };
+        let found = scan(self.keeper.shared.tree.read().as_ref().unwrap(), &search).unwrap();
+        found.positions.iter().map(|position| String::from_utf8_lossy(&position.0).replace("\0\0", " ")).collect()
+    }
+}
+
+#[test]
+fn writes_during_a_build_leave_exactly_the_rows_of_the_objects() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut bench = Bench::open(dir.path(), &Arc::default());
+    let mut model: BTreeMap<String, String> = (0..600).map(|number| (format!("k{number}"), "old".to_owned())).collect();
+    model.iter().for_each(|(key, value)| bench.write(key, Some(value), false));
+    assert!(!dir.path().join("fields").exists(), "a store without an index has no tree");
+    bench.want(&["a", "b"]);
+    for number in 0.. {
+        let (key, value) = (format!("k{}", number * 7 % 700), [Some("old"), Some("new"), None][number % 3]);
+        bench.write(&key, value, false);
+        model.remove(&key);
+        model.extend(value.map(|value| (key, value.to_owned())));
+        if !bench.step() {
+            break;
+        }
+    }
+    let expected: BTreeSet<String> = model.iter().map(|(key, value)| format!("{value} {key}")).collect();
+    assert_eq!((bench.rows("a"), bench.rows("b")), (expected.clone(), expected.clone()));
+    bench.work(&["b"]);
+    assert_eq!((bench.rows("a"), bench.rows("b")), (BTreeSet::new(), expected));
+    bench.work(&[]);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_the_objects() {
+    let (dir, objects) = (tempfile::tempdir().unwrap(), Arc::default());
+    let mut bench = Bench::open(dir.path(), &objects);
+    bench.write("proven", Some("x"), false);
+    bench.work(&["a"]);
+    bench.keeper.settle().unwrap();
+    bench.write("late", Some("y"), false);
+    drop(bench);
+    let mut bench = Bench::open(dir.path(), &objects);
+    assert_eq!((bench.keeper.shared.built(&index_of("a")), bench.rows("a").len()), (Partitions::ALL, 1));
+    bench.write("late", Some("y"), true);
+    assert_eq!(Vec::from_iter(bench.rows("a")), ["x proven", "y late"]);
+}
+
+#[test]
+fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuilt() {
+    let (dir, objects) = (tempfile::tempdir().unwrap(), Arc::default());
+    let mut bench = Bench::open(dir.path(), &objects);
+    bench.write("k", Some("x"), false);
+    bench.work(&["a"]);
+    bench.keeper.settle().unwrap();
+    drop(bench);
+    std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
+    let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
+    objects.apply(&[Change { place: bad.as_bytes(), object: Some(b"no object") }]).unwrap();
+    let mut bench = Bench::open(dir.path(), &objects);
+    assert!(bench.keeper.shared.built(&index_of("a")).is_empty());
+    bench.work(&["a"]);
+    let built = bench.keeper.shared.built(&index_of("a"));
+    assert_eq!(
+        (built.len(), built.contains(bad.partition()), Vec::from_iter(bench.rows("a"))),
+        (255, false, vec!["x k".to_owned()])
+    );
+    assert!(bench.keeper.shared.failure().unwrap().contains("damaged"));
+}
