@@ -26,12 +26,9 @@ use ringfort_http::route::RouteSet;
 use ringfort_http::{handover, route, server};
 use ringfort_node::diagnostics::crashes::{courier, last_words, panic_hook, refused_start};
 use ringfort_node::diagnostics::logs::Logs;
-use ringfort_node::diagnostics::mail::MailOptions;
-use ringfort_node::diagnostics::support::Support;
 use ringfort_node::diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_node::open::{NodeOpenError, NodeOptions, OpenNode};
-use ringfort_node::update::download::Vendor;
-use ringfort_node::update::{UpdateOptions, keeper};
+use ringfort_node::update::keeper;
 use ringfort_node::{background, open, worker};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_store::data_dir;
@@ -276,11 +273,7 @@ fn options(place: &RunArguments, config: &Config) -> Result<NodeOptions, Failure
         zone: config.zone(),
         weight: config.weight(),
         plans_wait: config.plans_wait(),
-        backups: config.backups(),
-        updates: UpdateOptions::new(&config.update_keys(), vendor(config)),
-        mail: mail(config),
-        snmp: config.named("snmp_master").map(Into::into),
-        support: Support { key: config.support_key(), upload: support_at(config) },
+        config: config.clone(),
         join: join_token(place, config)?,
     })
 }
@@ -327,7 +320,7 @@ async fn serve(
     worker::vital("crashes", node.clone().keep_crashes(panics));
     let talking = worker::vital("members", node.clone().keep_members(way));
     worker::vital("said", node.clone().keep_announced(said));
-    let reloading = worker::vital("reload", live.watch(signals.hangup, node.reload_requests()));
+    let reloading = worker::vital("reload", live.watch(signals.hangup, node.configuration().reload_requests()));
     let spare = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let serving = worker::vital(
@@ -360,31 +353,6 @@ async fn serve(
     tracing::info!("stopped in order");
     drop(dir);
     Ok(exit)
-}
-
-fn mail(config: &Config) -> Option<MailOptions> {
-    let value = |name| config.named(name);
-    Some(MailOptions {
-        server: value("mail_server")?,
-        user: value("mail_user").unwrap_or_default(),
-        password_file: value("mail_password_file").map(Into::into),
-        from: value("mail_from").unwrap_or_else(|| format!("ringfort@{}", config.name())),
-        to: value("mail_to").iter().flat_map(|to| to.split(',')).map(|to| to.trim().to_owned()).collect(),
-        authorities: value("mail_ca").map(Into::into),
-        is_weekly: value("mail_weekly").is_some_and(|value| value == "true"),
-    })
-}
-
-/// Where it says that bundles may go, by the same way out.
-fn support_at(config: &Config) -> Option<Vendor> {
-    let (proxy, authorities) = config.way_out();
-    config.support_url().map(|url| Vendor { url, proxy, authorities })
-}
-
-/// Where the configuration says that releases come from.
-fn vendor(config: &Config) -> Option<Vendor> {
-    let (proxy, authorities) = config.way_out();
-    config.update_url().map(|url| Vendor { url, proxy, authorities })
 }
 
 /// What asks a worker to stop, or to read its configuration anew.

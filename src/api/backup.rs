@@ -40,19 +40,25 @@ pub(crate) static ROUTES: Routes = Routes {
             },
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/backups", Need::Observe, "Backups that this node made by itself", || {
-                routing::get(list)
-            }),
+            Route::new(
+                "GET",
+                "/v1/backups",
+                Need::Observe,
+                "The automatic backups of this machine and of all machines",
+                || routing::get(list),
+            ),
             || {
                 describe::plain(vec![(
                     200,
-                    "The newest first; null where the node makes none",
+                    "The newest first; `backups` is null if this machine makes none",
                     Content::Json("Backups"),
                 )])
             },
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of them", || routing::get(fetch)),
+            Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of this machine's backups", || {
+                routing::get(fetch)
+            }),
             || {
                 describe::plain(vec![
                     (200, "The file", Content::File),
@@ -89,7 +95,8 @@ pub async fn make(State(node): State<Node>, Extension(caller): Extension<Caller>
 
 /// `GET /v1/backups`.
 pub async fn list(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "backups": node.backups().list().await? })))
+    let (machines, unanswered) = node.backups().of_all_machines().await;
+    Ok(Json(json!({ "backups": node.backups().list().await?, "machines": machines, "unanswered": unanswered })))
 }
 
 /// `GET /v1/backups/{name}`.
@@ -136,7 +143,9 @@ fn describe_restore() -> Described {
 }
 
 const SCHEMAS: &str = r"
-Backups = { backups: [{ name: text, bytes: count, at: text }] | null }
+BackupFile = { name: text, bytes: count, at: text }
+Backups = { backups: [BackupFile] | null, unanswered: [SilentMachine],
+  machines: [{ machine: text, url: text | null, dir: text | null, next: text | null, failure: text | null, backups: [BackupFile] }] }
 RestoreReport = { made: text, buckets: [text], stored: count, expired: count, users: count, tokens: count,
     kept: [text] }
 ";

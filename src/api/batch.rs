@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::routing;
 use axum::{Extension, Json};
 use futures_util::future::join_all;
+use ringfort_http::refusals;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -227,6 +228,7 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -
         Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await.map(Answer::Other),
     };
     done.unwrap_or_else(|problem| {
+        refusals::count_operation(node, caller, &op.bucket, &problem);
         let mut answer = json!({
             "status": problem.status.as_u16(),
             "code": problem.code,

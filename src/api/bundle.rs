@@ -154,7 +154,7 @@ pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> 
 /// `GET /v1/debug/bundles`.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
     let bundles: Vec<_> = node.bundles().iter().map(|bundle| bundle.view_for(&caller)).collect();
-    Json(json!({ "bundles": bundles, "history": node.bundle_history().await }))
+    Json(json!({ "bundles": bundles, "history": node.bundle_history().await, "sends_to": node.bundle_destination() }))
 }
 
 /// `GET /v1/debug/bundles/{id}?file=`: the bundle, or one of its files as text.
@@ -192,5 +192,6 @@ const SCHEMAS: &str = r"
 Bundle = { id: text, made: time, bytes: count, encrypted: flag, files: [{ path: text, bytes: count, sha256: text, took_ms: count,
     source: text, missing: text | null }], names: { *: text } }
 BundleWish = { hide_names?: flag, small?: flag }
-Bundles = { bundles: [Bundle], history: [{ at: time, by: text, from: text | null, what: text }] }
+Bundles = { bundles: [Bundle], sends_to: { to: text, is_vendor: flag } | null,
+  history: [{ at: time, by: text, from: text | null, what: text }] }
 ";

@@ -75,7 +75,7 @@ pub async fn authority(State(node): State<Node>) -> Response {
 
 const SCHEMAS: &str = r#"
 Configuration = { config: [{ key: text, value: text, source: text, pending: text | null, live: flag, help: text }],
-    certificate: { origin: "own" | "file", names: [text], issuer: text, not_before_ms: count, not_after_ms: count,
-    fingerprint: text } | null, authority: { fingerprint: text } }
+    certificate: { origin: "own" | "file" | "uploaded", names: [text], issuer: text, not_before_ms: count, not_after_ms: count,
+  fingerprint: text } | null, authority: { fingerprint: text } }
 Reloaded = { changed: [text], needs_restart: [text], certificate_changed: flag, warnings: [text] }
 "#;

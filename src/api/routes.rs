@@ -8,6 +8,9 @@ use serde_json::Value;
 use crate::changes;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::machine;
+use crate::monitoring;
+use crate::settings;
 use crate::site;
 use crate::topics;
 use crate::{
@@ -43,11 +46,14 @@ static FILES: &[&Routes] = &[
     &events::ROUTES,
     &indexes::ROUTES,
     &logs::ROUTES,
+    &machine::ROUTES,
+    &monitoring::ROUTES,
     &nodes::ROUTES,
     &presence::ROUTES,
     &rescue::ROUTES,
     &ring::ROUTES,
     &route_table::ROUTES,
+    &settings::ROUTES,
     &shared::ROUTES,
     &sinks::ROUTES,
     &sources::ROUTES,

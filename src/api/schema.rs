@@ -41,6 +41,9 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
             "EDDF",
         ),
         "name" if route.starts_with("/v1/buckets/") => (of("bucket_name"), "The bucket", "airports"),
+        "name" if route.starts_with("/v1/settings/") => {
+            (of("text"), "The key of the setting; for a test, also its group", "backup_keep")
+        }
         "name" if route.starts_with("/v1/sinks/") => (of("bucket_name"), "The sink", "erp"),
         "name" if route.starts_with("/v1/sources/") => (of("bucket_name"), "The source", "stations"),
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
-use ringfort_base::{redact, time};
+use ringfort_base::time;
 use ringfort_cli::place::RunArguments;
 use ringfort_config::Config;
 use ringfort_http::tls::Tls;
@@ -18,7 +18,7 @@ use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::access::certificate;
 use ringfort_node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
-use ringfort_node::settings::{ConfigEntry, ReloadRequest, Reloaded, Settings};
+use ringfort_node::settings::{Machine, Reload, ReloadRequest, Reloaded};
 
 /// How often it is looked at whether the server certificate still fits: an address by DHCP is shown soon after.
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -83,14 +83,14 @@ impl Live {
                 },
                 request = wishes.recv() => match request {
                     // Who has gone does not hear the answer.
-                    Some(request) => { let _gone = request.send(self.reload()); }
+                    Some((what, answer)) => { let _gone = answer.send(self.answer(what)); }
                     None => return,
                 },
                 _ = every.tick() => {
                     let now = self.renew().err();
                     if let Some(trouble) = now.as_ref().filter(|now| trouble.as_ref() != Some(*now)) {
                         tracing::error!("the server certificate is not renewed: {trouble}");
-                        self.node.note_refused_settings(&format!("the server certificate is not renewed: {trouble}"));
+                        self.note_refused(format!("the server certificate is not renewed: {trouble}"));
                     }
                     // Also where what is shown is still good.
                     if trouble.is_some() && now.is_none() {
@@ -102,6 +102,32 @@ impl Live {
         }
     }
 
+    fn answer(&mut self, what: Reload) -> Result<Reloaded, String> {
+        match what {
+            Reload::All => return self.reload(),
+            Reload::Certificate => {
+                let shown = block_in_place(|| self.certificate_for(&self.in_force))?;
+                self.show(shown)?;
+                self.node.configuration().change_machine(|machine| machine.certificate.clone_from(&self.certificate));
+            }
+            Reload::Check => block_in_place(|| {
+                let read = self.arguments.read().map_err(|error| error.to_string())?;
+                // A start takes a certificate of any date.
+                let files = files_of(&read)?;
+                files
+                    .map(|files| certificate::customers_of_any_date(&files))
+                    .transpose()
+                    .map(drop)
+                    .map_err(|error| error.to_string())
+            })?,
+        }
+        Ok(Reloaded::default())
+    }
+
+    fn note_refused(&self, reason: String) {
+        self.node.configuration().change_machine(|machine| machine.refused = Some(reason));
+    }
+
     /// Reads everything anew. May wait for a disk.
     fn reload(&mut self) -> Result<Reloaded, String> {
         let done = block_in_place(|| self.try_reload());
@@ -109,7 +135,7 @@ impl Live {
             Ok(done) => tracing::info!(?done, "the configuration was read anew"),
             Err(reason) => {
                 tracing::error!("the configuration was not taken: {reason}; what ran before runs on");
-                self.node.note_refused_settings(reason);
+                self.note_refused(reason.clone());
             }
         }
         done
@@ -121,13 +147,13 @@ impl Live {
         let shown = self.certificate_for(&next)?;
         let certificate_changed = self.show(shown)?;
         // From here on nothing fails.
-        let changed = self.in_force.differing(&next);
+        let (changed, changes) = (self.in_force.differing(&next), self.in_force.changes_to(&next));
         let needs_restart = next.differing(&read);
         (self.set_log)(next.log());
         self.node.disk().set_reserve(next.disk_reserve());
         (self.in_force, self.read) = (next, read);
         self.note();
-        Ok(Reloaded { changed, needs_restart, certificate_changed, warnings: self.warnings() })
+        Ok(Reloaded { changed, changes, needs_restart, certificate_changed, warnings: self.warnings() })
     }
 
     /// Looks at the node's own certificate. The customer's is read when that is asked for.
@@ -144,9 +170,7 @@ impl Live {
 
     /// The certificate by this configuration, checked; files that are named are checked also where nothing speaks HTTPS.
     fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
-        let files = config.tls_files().map_err(|error| error.to_string())?;
-        let files = files.map(|(certificate, key)| Files { certificate, key });
-        let wanted = CertificateOptions { files, names: config.names(), listen: config.listen() };
+        let wanted = CertificateOptions { files: files_of(config)?, names: config.names(), listen: config.listen() };
         let speaks_tls = wanted.listen.iter().any(|listen| listen.tls);
         if !speaks_tls && wanted.files.is_none() {
             return Ok(None);
@@ -165,9 +189,8 @@ impl Live {
 
     /// A full disk or a lost key of the authority must not keep a node with a valid certificate from starting, nor a date.
     fn certificate_of_before(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
-        if let Some((certificate, key)) = self.in_force.tls_files().map_err(|_unclear| reason.clone())? {
-            let shown =
-                certificate::customers_of_any_date(&Files { certificate, key }).map_err(|_unfit| reason.clone())?;
+        if let Some(files) = files_of(&self.in_force).map_err(|_unclear| reason.clone())? {
+            let shown = certificate::customers_of_any_date(&files).map_err(|_unfit| reason.clone())?;
             tracing::error!("{reason}; devices that check it do not connect");
             return Ok(Some(shown));
         }
@@ -196,31 +219,17 @@ impl Live {
 
     /// Tells the node, for everyone who asks it.
     fn note(&self) {
-        let read: Vec<_> = self.read.rows().collect();
-        let entries = self.in_force.rows().map(|row| {
-            let pending = read.iter().find(|read| read.key == row.key && read.value != row.value);
-            ConfigEntry {
-                key: row.key,
-                // Who may see the configuration need not see the passwords in it.
-                value: redact::addresses(row.value),
-                source: row.source.to_string(),
-                pending: pending.map(|pending| redact::addresses(pending.value)),
-                live: row.live,
-                help: row.help,
-            }
-        });
-        let (config, names) = (entries.collect(), self.in_force.names());
-        let (may_call, certificate) = (self.in_force.may_call(), self.certificate.clone());
-        let (cors_origins, import_dir) = (self.in_force.cors_origins(), self.in_force.import_dir());
-        self.node.note_settings(Settings {
-            names,
-            may_call,
-            import_dir,
-            log_bytes_max: self.in_force.log_bytes_max(),
-            cors_origins,
-            config,
-            certificate,
-            refused: None,
-        });
+        let (in_force, read, certificate) = (self.in_force.clone(), self.read.clone(), self.certificate.clone());
+        self.node
+            .configuration()
+            .change_machine(|machine| *machine = Machine { in_force, read, certificate, refused: None });
     }
+}
+
+/// The customer's certificate: the one in the machine's file, else an uploaded one.
+fn files_of(config: &Config) -> Result<Option<Files>, String> {
+    let files = config.tls_files().map_err(|error| error.to_string())?;
+    Ok(files
+        .map(|(certificate, key)| Files { certificate, key })
+        .or_else(|| certificate::uploaded::files(&config.data())))
 }

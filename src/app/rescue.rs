@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{io, thread};
 
+use ringfort_node::diagnostics::support;
 use tokio::runtime;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -60,7 +61,8 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
     let told = RescueHandover::parse(told).unwrap_or_default();
     let ends = told.ends;
     let (data, name, names, reserve) = (config.data(), config.name(), config.names(), config.disk_reserve());
-    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, vendor_key: config.support_key() });
+    let vendor_key = config.support_key().or_else(|| support::kept_key(&data));
+    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, vendor_key });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
     rescue.keep_log(logs);
     let listeners = bind(config).await?;
@@ -88,6 +90,7 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
 /// All that the worker would listen on; where one of it cannot be had, the control socket at least.
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = config.tls_files().ok().flatten().map(|(certificate, key)| Files { certificate, key });
+    let files = files.or_else(|| certificate::uploaded::files(&config.data()));
     let shown = certificate::of_stopped(&config.data(), files.as_ref());
     let tls = shown.and_then(|shown| Tls::new(shown.certified, config.tls_record_bytes()).ok());
     let (wanted, socket) = (config.listen(), config.control_socket());

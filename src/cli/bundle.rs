@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Cursor, Read, Write};
+use std::io;
+use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{io, thread};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
+use ringfort_base::limits::PEM_BYTES_MAX;
+use ringfort_node::diagnostics::bundle::sealed;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
@@ -31,7 +33,7 @@ pub enum BundleCommand {
         #[command(flatten)]
         choice: Choice,
     },
-    /// Make one and send it to your vendor, as `support_url` or `mail_server` say
+    /// Make one and send it to your vendor, to `support_url` or `support_mail`
     Send {
         #[command(flatten)]
         choice: Choice,
@@ -49,7 +51,7 @@ pub enum BundleCommand {
         /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads standard input
         #[arg(value_name = "FILE", required = true)]
         bundle: Vec<PathBuf>,
-        /// Your private key, as age-keygen made it, where the bundle is encrypted; needs the tool `age`
+        /// Your private key, as age-keygen made it, where the bundle is encrypted
         #[arg(short, long, value_name = "FILE")]
         key: Option<PathBuf>,
         /// Where to [default: beside it]
@@ -137,7 +139,14 @@ async fn send(client: &Client, choice: &Choice, part: Option<usize>, copy: Optio
     let part = part.map(|part| format!("?part={part}")).unwrap_or_default();
     client.ask(Method::POST, &format!("/v1/debug/bundles/{}/send{part}", escape(id.as_bytes()))).await?;
     let say = if copy.is_some_and(user_file::is_stdout) { output::note } else { output::line };
-    say(format!("bundle {id} is on its way"));
+    let listed = client.ask(Method::GET, "/v1/debug/bundles").await.unwrap_or_default();
+    let to = listed.pointer("/sends_to/to").and_then(Value::as_str).map(|to| format!(" to {to}")).unwrap_or_default();
+    say(format!("bundle {id} is on its way{to}"));
+    if listed.pointer("/sends_to/is_vendor") == Some(&Value::Bool(false)) {
+        output::note(
+            "no support address is set, so it goes to those who get alarms; set `support_mail` or `support_url`",
+        );
+    }
     Ok(())
 }
 
@@ -215,21 +224,6 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
     Ok(())
 }
 
-/// The tool that made the key knows how it is read.
-fn decrypted(bytes: &[u8], key: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error: io::Error| format!("the tool `age` cannot be run: {error}");
-    let mut age = Command::new("age");
-    age.arg("--decrypt").arg("--identity").arg(key).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut age = age.spawn().map_err(failed)?;
-    let (input, bytes) = (age.stdin.take(), bytes.to_vec());
-    // It answers while it still reads.
-    let writing = thread::spawn(move || input.map(|mut input| input.write_all(&bytes)));
-    let opened = age.wait_with_output().map_err(failed)?;
-    let _written = writing.join();
-    let said = String::from_utf8_lossy(&opened.stderr).trim().to_owned();
-    if opened.status.success() { Ok(opened.stdout) } else { Err(said) }
-}
-
 /// Runs `ringfort bundle open`: unpacks what the list in the bundle names and nothing else, after a look whether it is what was
 /// packed.
 ///
@@ -299,7 +293,7 @@ fn archive(
         return Err(bad(advice));
     }
     if let Some(key) = key {
-        bytes = decrypted(&bytes, key).map_err(&bad)?;
+        bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes).map_err(&bad)?;
     }
     if bytes.starts_with(b"age-encryption.org") {
         return Err(bad("it is encrypted; give --key FILE".to_owned()));

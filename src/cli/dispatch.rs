@@ -1,7 +1,11 @@
 //! Runs every command but `run`, which starts a node.
 
+use crate::client::Client;
 use crate::documents;
 use crate::indexes;
+use crate::machine;
+use crate::monitoring;
+use crate::settings;
 use crate::site;
 use crate::watch;
 use crate::{cache, presence, register, sinks};
@@ -87,17 +91,31 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Token(command) => admin::token(&client()?, command, as_json).await,
         Command::User(command) => admin::user(&client()?, command, as_json).await,
         Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
-        Command::Config(ConfigCommand::Reload) => place::reload(&client()?, as_json).await,
-        Command::Config(command) => place::config(command, as_json),
+        Command::Refused => monitoring::refused(&client()?, as_json).await,
+        Command::Availability => monitoring::availability(&client()?, as_json).await,
+        Command::Restart { machine } => machine::restart(&client()?, machine).await,
+        Command::Certificate(command) => machine::certificate(&client()?, command, as_json).await,
+        Command::Config(command) => config(command, client, as_json).await,
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
-        Command::Version => {
-            status::version(as_json).await;
-            Ok(())
-        }
+        Command::Version => version(as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
         Command::Manual => output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error)),
         Command::Completions { shell } => completions(*shell),
     }
+}
+
+/// Some of these commands need no running node.
+async fn config(command: &ConfigCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+    match command {
+        ConfigCommand::Shared(command) => settings::run(&client()?, command, as_json).await,
+        ConfigCommand::Reload => place::reload(&client()?, as_json).await,
+        ConfigCommand::Show(_) | ConfigCommand::Check(_) => place::config(command, as_json),
+    }
+}
+
+async fn version(as_json: bool) -> Done {
+    status::version(as_json).await;
+    Ok(())
 }
 
 fn completions(shell: clap_complete::Shell) -> Done {

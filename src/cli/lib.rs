@@ -34,6 +34,8 @@ pub mod kv;
 pub mod lists;
 pub mod load;
 pub mod logs;
+mod machine;
+mod monitoring;
 pub mod output;
 pub mod place;
 pub mod plan;
@@ -43,6 +45,7 @@ pub mod recover;
 pub mod register;
 pub mod rescue;
 pub mod secret;
+mod settings;
 pub mod shared;
 pub mod sinks;
 pub mod site;
@@ -134,6 +137,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "timeline",
             "logs",
             "crashes",
+            "refused",
+            "availability",
             "ring",
             "where",
             "events",
@@ -147,8 +152,8 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
-    ("Access", &["user", "token", "audit", "ca"]),
-    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "plan", "update", "site"]),
+    ("Access", &["user", "token", "audit", "ca", "certificate"]),
+    ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
 ];
 
@@ -217,6 +222,10 @@ pub enum Command {
     /// All that is known of the cluster in one file, for your vendor's support
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
+    /// Refused requests, by code, token and bucket
+    Refused,
+    /// The share of time in which all data could be read and written
+    Availability,
     /// Mail to the operator
     #[command(subcommand)]
     Mail(bundle::MailCommand),
@@ -240,6 +249,11 @@ pub enum Command {
     Drain(cluster::DrainArguments),
     /// Let devices use a machine again
     Undrain(cluster::UndrainArguments),
+    /// Restart a machine, if the others can serve without it
+    Restart {
+        /// Its name or number
+        machine: String,
+    },
     /// Look at what would be copied, and start it
     #[command(subcommand)]
     Plan(plan::PlanCommand),
@@ -315,7 +329,10 @@ pub enum Command {
     ClaimCode,
     /// Print or fetch the certificate that devices and browsers trust
     Ca(ca::CaArguments),
-    /// Show, check or reload the configuration
+    /// Give a machine a certificate of your own for HTTPS
+    #[command(subcommand)]
+    Certificate(machine::CertificateCommand),
+    /// Change the settings of the cluster; show, check or reload those of a machine
     #[command(subcommand)]
     Config(place::ConfigCommand),
     /// Check all files and stored data

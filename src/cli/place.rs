@@ -143,7 +143,9 @@ impl RunArguments {
 /// `ringfort config`.
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
-    /// Print each value with where it came from
+    #[command(flatten)]
+    Shared(crate::settings::SettingCommand),
+    /// Print this machine's own configuration, with where each value came from
     Show(RunArguments),
     /// Check a configuration and the files it names without using them
     Check(RunArguments),
@@ -162,7 +164,7 @@ pub fn config(command: &ConfigCommand, as_json: bool) -> Done {
             Ok(())
         }
         ConfigCommand::Check(arguments) => check(&arguments.load()?),
-        ConfigCommand::Reload => Ok(()),
+        ConfigCommand::Reload | ConfigCommand::Shared(_) => Ok(()),
     }
 }
 

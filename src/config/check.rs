@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::recipient;
 use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
 use ringfort_base::{listen, time};
@@ -111,9 +110,8 @@ pub(super) fn check_any(_value: &str) -> Result<(), String> {
 }
 
 pub(super) fn check_support_key(value: &str) -> Result<(), String> {
-    let good = value.is_empty() || recipient(value).is_some();
-    good.then_some(())
-        .ok_or_else(|| format!("`{value}` is no public key as age-keygen prints it; copy it whole, from age1 on"))
+    let good = value.is_empty() || value.trim().parse::<crate::vendor_key::VendorKey>().is_ok();
+    good.then_some(()).ok_or_else(|| "is no public key as age-keygen prints it; copy it whole, from age1 on".to_owned())
 }
 
 /// A backup of the whole cluster in less time than that would be one without end.

@@ -19,18 +19,21 @@ use ringfort_proto::kv::backup::Schedule;
 mod check;
 mod keys;
 pub mod lenient;
-mod recipient;
+pub mod shared;
 mod text;
+pub mod vendor_key;
 
 use check::{check_name, check_ports, parse_size, words};
 use keys::KEYS;
-pub use recipient::recipient;
+
 use text::{line_and_column, text_of, text_of_file};
 
 /// Where a value came from; later ones win.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     Default,
+    /// A setting of the whole cluster.
+    Cluster,
     /// A file and its line.
     File(PathBuf, usize),
     Environment(String),
@@ -42,9 +45,10 @@ impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
+            Self::Cluster => f.write_str("cluster"),
             Self::File(path, line) => write!(f, "{}:{line}", path.display()),
             Self::Environment(name) => f.write_str(name),
-            Self::Flag(name) => write!(f, "--{name}"),
+            Self::Flag(name) => write!(f, "--{}", name.replace('_', "-")),
         }
     }
 }
@@ -112,6 +116,13 @@ pub struct Config {
     pub warnings: Vec<String>,
 }
 
+impl Default for Config {
+    fn default() -> Self {
+        let defaults = KEYS.iter().map(|key| (key.name, (key.default.to_owned(), Source::Default)));
+        Self { values: defaults.collect(), warnings: Vec::new() }
+    }
+}
+
 impl Config {
     /// Reads all sources in their order.
     ///
@@ -122,8 +133,7 @@ impl Config {
         environment: impl Iterator<Item = (OsString, OsString)>,
         flags: &[(&'static str, String)],
     ) -> Result<Self, ConfigError> {
-        let defaults = KEYS.iter().map(|key| (key.name, (key.default.to_owned(), Source::Default)));
-        let mut config = Self { values: defaults.collect(), warnings: Vec::new() };
+        let mut config = Self::default();
         let environment: Vec<_> = environment.collect();
         if let Some(file) = file.map(Path::to_owned).or_else(|| file_of(&environment, flags)) {
             config.read_file(&file, &text_of_file(&file)?)?;
@@ -134,7 +144,7 @@ impl Config {
         }
         config.check_pair("tls_cert", "tls_key")?;
         config.check_pair("tls_key", "tls_cert")?;
-        config.check_pair("mail_server", "mail_to")?;
+
         config.check_backup_dir()?;
         Ok(config)
     }
@@ -288,13 +298,13 @@ impl Config {
     /// Further names and addresses for the node's own certificate.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
-        words(self.value("names")).map(str::to_owned).collect()
+        self.list("names")
     }
 
     /// `HOST:PORT` of what tasks may call besides this machine.
     #[must_use]
     pub fn may_call(&self) -> Vec<String> {
-        words(self.value("may_call")).map(str::to_owned).collect()
+        self.list("may_call")
     }
 
     /// The directory whose files sources may import.
@@ -306,7 +316,7 @@ impl Config {
     /// Origins of web pages that may use the data routes.
     #[must_use]
     pub fn cors_origins(&self) -> Vec<String> {
-        words(self.value("cors_origins")).map(str::to_owned).collect()
+        self.list("cors_origins")
     }
 
     /// The most content that one TLS record carries to a client, if the operator set a limit.
@@ -320,7 +330,7 @@ impl Config {
     pub fn file(&self) -> Option<&Path> {
         self.values.values().find_map(|(_, source)| match source {
             Source::File(path, _) => Some(path.as_path()),
-            Source::Default | Source::Environment(_) | Source::Flag(_) => None,
+            Source::Default | Source::Cluster | Source::Environment(_) | Source::Flag(_) => None,
         })
     }
 
@@ -355,7 +365,7 @@ impl Config {
     /// Where other nodes reach this one, where that is not where it listens.
     #[must_use]
     pub fn advertise(&self) -> Vec<String> {
-        words(self.value("advertise")).map(str::to_owned).collect()
+        self.list("advertise")
     }
 
     /// What fails together with this node, where somebody said so.
@@ -401,10 +411,10 @@ impl Config {
         self.given("backup_dir").filter(|dir| !dir.is_empty()).map(|dir| Schedule { dir: dir.into(), every, keep })
     }
 
-    /// Files with keys of vendors.
+    /// The items of a comma-separated value.
     #[must_use]
-    pub fn update_keys(&self) -> Vec<PathBuf> {
-        words(self.value("update_keys")).map(PathBuf::from).collect()
+    pub fn list(&self, name: &str) -> Vec<String> {
+        words(self.value(name)).map(str::to_owned).collect()
     }
 
     /// The vendor's list of releases.
@@ -421,14 +431,14 @@ impl Config {
 
     /// To whom they are encrypted.
     #[must_use]
-    pub fn support_key(&self) -> Option<[u8; 32]> {
-        recipient(self.value("support_key"))
+    pub fn support_key(&self) -> Option<vendor_key::VendorKey> {
+        self.value("support_key").trim().parse().ok()
     }
 
     /// The proxy to the vendor, and the authorities that its servers are checked by, where they are named.
     #[must_use]
-    pub fn way_out(&self) -> (Option<String>, Option<PathBuf>) {
-        (self.named("update_proxy"), self.named("update_ca").map(PathBuf::from))
+    pub fn way_out(&self) -> (Option<String>, Option<String>) {
+        (self.named("update_proxy"), self.named("update_ca"))
     }
 
     /// A value that is no more than a text, where there is one.

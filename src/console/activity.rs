@@ -128,6 +128,9 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let wanted = search.text.to_lowercase();
     let mut entries = node.timeline(&filter).await.entries;
     entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));
+    if wanted.is_empty() {
+        crate::inside::timeline::fold_alarms(&mut entries);
+    }
     entries.reverse();
     entries.truncate(ROWS_MAX);
     entries

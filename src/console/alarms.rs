@@ -23,6 +23,8 @@ pub struct AlarmView {
     /// Without a full stop.
     pub summary: String,
     pub since: String,
+    /// Shown unfolded where the summary names no token, bucket or job.
+    pub cause: Option<Prose>,
     /// In one sentence.
     pub to_do: Prose,
     /// Why, what else can be done, and what follows from it.
@@ -109,7 +111,15 @@ pub fn of_all(told: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
 }
 
 fn views(parts: &[Part], names: &Names) -> Vec<AlarmView> {
-    parts.chunk_by(|_, next| next.follows).filter_map(|group| view(group, names)).collect()
+    let mut views: Vec<AlarmView> = Vec::new();
+    for view in parts.chunk_by(|_, next| next.follows).filter_map(|group| view(group, names)) {
+        // Devices use all machines, so each of them reports the same refusals.
+        match (views.iter_mut().find(|known| known.cause.is_some() && known.summary == view.summary), &view.cause) {
+            (Some(known), Some(cause)) => known.details.push(cause.clone()),
+            _ => views.push(view),
+        }
+    }
+    views
 }
 
 fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
@@ -117,7 +127,13 @@ fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
     let name = root.node.map(|node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}")));
     let (to_do, more) = first_sentence(&root.to_do);
     let follows = others.iter().map(|part| format!("{} {}", part.cause, part.to_do));
-    let details = [root.cause.clone(), more.to_owned()].into_iter().chain(follows).filter(|text| !text.is_empty());
+    let is_of_use = root.code.is_some_and(Code::is_of_use);
+    let details = (!is_of_use)
+        .then(|| root.cause.clone())
+        .into_iter()
+        .chain([more.to_owned()])
+        .chain(follows)
+        .filter(|text| !text.is_empty());
     let harm = group.iter().map(Part::harm).min()?;
     let node = root.node.map(|node| format!("-{node}")).unwrap_or_default();
     Some(AlarmView {
@@ -128,6 +144,7 @@ fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
             |code| code.summary(name.as_deref()),
         ),
         since: root.since.clone(),
+        cause: is_of_use.then(|| Prose::of(&root.cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
         harm,

@@ -11,6 +11,7 @@ use crate::inside::{convergence, runtime, timeline};
 use crate::live::Drawn;
 use crate::members::one;
 use crate::settings::{audit, backups, invites, password, running, tokens, updates, users};
+use crate::settings::{certificates, labels, shared};
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -21,6 +22,7 @@ pub mod asset;
 pub mod chart;
 pub mod crashes;
 pub mod data;
+mod definition;
 pub mod documents;
 pub mod form;
 pub mod inside;
@@ -28,6 +30,7 @@ pub mod live;
 pub mod login;
 pub mod logs;
 pub mod members;
+mod monitoring;
 pub mod overview;
 pub mod page;
 pub mod presence;
@@ -66,6 +69,7 @@ static ROUTES: &[Route] = &[
         get(one::show)
     }),
     Route::new("POST", one::DRAIN, Need::Operate, "Ask devices to use other machines", || post(one::drain)),
+    Route::new("POST", one::RESTART, Need::Operate, "Restart it", || post(one::restart)),
     Route::new("POST", one::UNDRAIN, Need::Operate, "Let devices use it again", || post(one::undrain)),
     Route::new("POST", one::LEAVE, Need::Operate, "Let it give away what it owns and go", || post(one::leave)),
     Route::new("POST", one::REMOVE, Need::Operate, "Strike it off", || post(one::remove)),
@@ -103,6 +107,8 @@ static ROUTES: &[Route] = &[
     Route::new("GET", data::ABOUT, Need::ReadData, "A bucket's definition, import and export", || {
         get(data::about::show)
     }),
+    Route::new("POST", data::ABOUT, Need::Data, "Change a bucket", || post(data::about::change)),
+    Route::new("GET", data::IMPORT_NEW, Need::Data, "The form of an import", || get(data::upload::ask)),
     Route::new("POST", data::IMPORT, Need::Data, "Import a file", || post(data::upload::import)),
     Route::new("POST", data::IMPORT_NEW, Need::Data, "Import a file into a bucket of any name", || {
         post(data::upload::import_new)
@@ -167,6 +173,8 @@ static ROUTES: &[Route] = &[
         post(sources::act)
     }),
     Route::new("GET", tasks::LIST, Need::Observe, "All tasks and programs", || get(tasks::list)),
+    Route::new("POST", tasks::LIST, Need::Operate, "Create a task", || post(tasks::create)),
+    Route::new("POST", tasks::ONE, Need::Operate, "Change a task", || post(tasks::change)),
     Route::new("GET", site::PATH, Need::Observe, "The second site", || get(site::show)),
     Route::new("POST", "/site/invite", Need::Operate, "Make the line for it; it is shown once", || post(site::invite)),
     Route::new("POST", "/site/link", Need::Operate, "Link to the site that invites", || post(site::link)),
@@ -174,7 +182,7 @@ static ROUTES: &[Route] = &[
     Route::new("POST", "/site/copy", Need::Operate, "Send all linked keys again", || post(site::copy)),
     Route::new("POST", "/site/remove", Need::Operate, "Remove the link", || post(site::remove)),
     Route::new("GET", tasks::ONE, Need::Observe, "One task and its ledger", || get(tasks::show)),
-    Route::new("POST", tasks::ACTION, Need::Operate, "Run a task now, pause or resume it", || post(tasks::act)),
+    Route::new("POST", tasks::ACTION, Need::Operate, "Run, pause, resume or remove a task", || post(tasks::act)),
     Route::new("GET", page::LIVE_PATH, Need::Observe, "Events that keep an open page live", || get(live::stream)),
     Route::new("GET", "/sign-in", Need::Nothing, "The way in", || get(login::ask)),
     Route::new("POST", "/sign-in", Need::Nothing, "Sign in with name and password", || post(login::sign_in)),
@@ -209,6 +217,8 @@ static ROUTES: &[Route] = &[
         "Whether all machines hold the same, and where not",
         || get(convergence::show),
     ),
+    Route::new("GET", "/refused", Need::Observe, "Refused requests", || get(monitoring::refused)),
+    Route::new("GET", "/availability", Need::Observe, "Availability and outages", || get(monitoring::availability)),
     Route::new("GET", crashes::LIST, Need::Observe, "What failed in the cluster, by cause", || get(crashes::list)),
     Route::new("GET", crashes::ONE, Need::Observe, "One crash report, to read", || get(crashes::show)),
     Route::new(
@@ -241,9 +251,17 @@ static ROUTES: &[Route] = &[
     Route::new("POST", tokens::REMOVE, Need::Admin, "Remove a token", || post(tokens::remove)),
     Route::new("GET", "/settings/invites", Need::Admin, "Open invites", || get(invites::list)),
     Route::new("POST", "/settings/invites/{id}/remove", Need::Admin, "Remove an invite", || post(invites::remove)),
-    Route::new("GET", "/settings/certificates", Need::Observe, "Authority and certificate", || {
-        get(running::certificates)
+    Route::new("GET", certificates::PATH, Need::Observe, "Authority and certificate", || get(certificates::show)),
+    Route::new("POST", certificates::PATH, Need::Admin, "Upload a certificate for this machine", || {
+        post(certificates::upload)
     }),
+    Route::new("POST", certificates::REMOVE, Need::Admin, "Remove the uploaded certificate", || {
+        post(certificates::remove)
+    }),
+    Route::new("GET", labels::MAIL, Need::Observe, "Settings of alarm mail", || get(shared::show)),
+    Route::new("GET", labels::VENDOR, Need::Observe, "The vendor's addresses", || get(shared::show)),
+    Route::new("GET", labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the owner allows", || get(shared::show)),
+    Route::new("POST", shared::CHANGE, Need::Admin, "Save a group of settings, and test it", || post(shared::change)),
     Route::new("GET", "/settings/configuration", Need::Observe, "The configuration, and where it came from", || {
         get(running::configuration)
     }),

@@ -1,6 +1,8 @@
 //! `/logs`: the log of all machines from any of them, with filters that are in the address, page by page; the newest page is
 //! live where script runs. And the same lines as a file.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
@@ -82,6 +84,10 @@ impl FilterForm {
         self.0.iter().all(String::is_empty)
     }
 
+    fn has_more_than_text(&self) -> bool {
+        FILTERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
+    }
+
     /// As parameters of an address.
     #[must_use]
     pub fn query(&self) -> String {
@@ -133,6 +139,15 @@ pub(super) fn row(line: LineView) -> Row {
     }
 }
 
+/// The newest first. Every machine logs each change of the audit, and the page shows it once.
+fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
+    let mut changes = BTreeSet::new();
+    lines.retain(|LineView { record, .. }| {
+        record.target != "ringfort::audit" || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
+    });
+    lines.into_iter().rev().map(row).collect()
+}
+
 /// Reads what is asked for and asks all machines.
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
     let given = FilterForm::of(query)?;
@@ -154,8 +169,7 @@ async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
     let LogPage { lines, next, silent, damaged, .. } = page.unwrap_or(empty);
     let filters = given.query();
     let earlier = next.map(|next| format!("{LOGS}?{filters}&before={next}").replace("?&", "?")).unwrap_or_default();
-    // The newest first: that is where somebody looks.
-    let rows = lines.into_iter().rev().map(row).collect();
+    let rows = rows(lines);
     Ok(View {
         given,
         nodes,
@@ -173,7 +187,7 @@ pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<
     let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
     asked.lines_max = lines_max;
     let page = node.log_page(&asked).await;
-    page.map(|page| page.lines.into_iter().rev().map(row).collect()).unwrap_or_default()
+    page.map(|page| rows(page.lines)).unwrap_or_default()
 }
 
 /// What a live view of it shows.

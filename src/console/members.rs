@@ -342,7 +342,7 @@ fn view_of(mut all: Vec<Row>, choice: &Choice) -> View {
             ("warn", format!("The disks of {troubled} machines are nearly full."))
         }
         (1, 0) => ("ok", "This is the only machine, and it is up.".to_owned()),
-        (_, 0) if all.iter().any(|row| row.local) => ("ok", format!("All {machines} machines are up.")),
+
         (_, 0) => ("ok", format!("All {machines} machines are up.")),
         (_, 1) => {
             let row = all.iter().find(|row| row.needs_a_look);
@@ -369,7 +369,8 @@ fn notes(all: &[Row]) -> Vec<String> {
         [one, another] => Some(format!("{one} and {another}, which listen")),
         _ => Some(format!("{} of these machines, which listen", local.len())),
     };
-    let unreached = whom.map(|whom| {
+    // While a machine is away, advice on `--listen` would read like the cause.
+    let unreached = whom.filter(|_| !all.iter().any(|row| row.away)).map(|whom| {
         format!(
             "Devices on other machines cannot reach {whom} for local connections only. Start with \
              `--listen {EVERYWHERE}` to change that."

@@ -4,6 +4,8 @@
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
+use ringfort_node::diagnostics::availability::AvailabilityView;
+use ringfort_node::update::view::RolloutView;
 
 use crate::alarms::{AlarmView, Harm};
 use crate::chart::{Chart, Unit};
@@ -53,6 +55,9 @@ struct View {
     at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
+    availability: AvailabilityView,
+    /// An update that has begun and is not finished.
+    update: Option<RolloutView>,
     /// Devices on other machines do not reach this one.
     loopback_only: bool,
     /// Where no machine may fail: what to do about that, and where.
@@ -120,9 +125,17 @@ struct FirstSteps {
     bucket: Option<String>,
     has_token: bool,
     has_data: bool,
+    /// The pages where backups and alarm mail are set up, each with whether that is done.
+    guards: [(&'static str, &'static str, bool); 2],
     machines: usize,
     /// A command that writes a value, once there are a bucket and a token.
     command: String,
+}
+
+impl FirstSteps {
+    fn is_in_use(&self) -> bool {
+        self.bucket.is_some() && self.has_token && self.has_data
+    }
 }
 
 /// `GET /?range=`.
@@ -155,7 +168,11 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
 
 async fn view(node: &Node, range: Range) -> View {
     let (activity, names) = (node.activity(range).await, node.node_names());
-    let alarms = alarms::of(&node.alarms(), &names);
+    let (mut alarms, availability) = (node.alarms(), node.availability().recent_view().await);
+    if alarms.iter().any(|alarm| alarm.code.is_of_use()) {
+        alarms = node.with_causes(alarms).await;
+    }
+    let alarms = alarms::of(&alarms, &names);
     let (slots, survives) = (Slots::of(&activity, range, time::wall_ms()), node.survives());
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
     let mut tiles: Vec<Tile> = node.members().into_iter().map(|member| tile(node.who().node, member)).collect();
@@ -166,6 +183,8 @@ async fn view(node: &Node, range: Range) -> View {
         at: time::rfc3339(time::wall_ms()),
         verdict: verdict(node, &alarms),
         alarms,
+        availability,
+        update: node.update_view().update.filter(|update| !update.is_preview && update.state != "finished"),
         loopback_only: node.is_loopback_only(),
         weak: (survives.machines == 0).then(|| (show::sentence(&survives.next), survives.page)),
         is_one: machines == 1,
@@ -285,7 +304,19 @@ pub fn command(node: &Node, what: &str, place: &str) -> String {
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
     let (bucket, has_token) = (node.buckets().first().map(|(name, _)| name.to_string()), !node.tokens().is_empty());
     let has_data = node.activity(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
-    let is_new = !(bucket.is_some() && has_token && has_data);
-    let machines = node.members().len();
-    is_new.then(|| FirstSteps { bucket, has_token, has_data, machines, command: first_command(node) })
+    let settings = node.settings();
+    let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());
+    let guards = [
+        ("/settings/backups", "automatic backups", settings.backups.is_some()),
+        ("/settings/mail", "alarm mail", has_mail),
+    ];
+    let steps = FirstSteps {
+        bucket,
+        has_token,
+        has_data,
+        guards,
+        machines: node.members().len(),
+        command: first_command(node),
+    };
+    (!steps.is_in_use() || guards.iter().any(|(.., is_set)| !is_set)).then_some(steps)
 }

@@ -114,6 +114,8 @@ pub enum Section {
     Overview,
     Machines,
     Data,
+    /// What runs unattended?
+    Jobs,
     /// What happened?
     Activity,
     /// Who may do what, and who did?
@@ -137,30 +139,33 @@ const fn entry(section: Section, name: &'static str, path: &'static str, need: N
 }
 
 /// The menu.
-const MENU: [Entry; 6] = [
+const MENU: [Entry; 7] = [
     entry(Section::Overview, "Overview", "/", Need::Observe),
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Data, "Data", "/data", Need::ReadData),
+    entry(Section::Jobs, "Jobs", "/tasks", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
     entry(Section::Access, "Access", "/settings/users", Need::Admin),
     entry(Section::Settings, "Settings", "/settings/configuration", Need::Observe),
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 25] = [
+const TABS: [Entry; 30] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
     entry(Section::Data, "Data", "/data", Need::ReadData),
-    entry(Section::Data, "Sources", "/sources", Need::Observe),
-    entry(Section::Data, "Sinks", "/sinks", Need::Observe),
     entry(Section::Data, "Presence", "/presence", Need::ReadData),
     entry(Section::Data, "Documents", "/documents", Need::ReadData),
     entry(Section::Data, "Routes", "/routes", Need::ReadData),
-    entry(Section::Data, "Second site", "/site", Need::Observe),
+    entry(Section::Jobs, "Tasks", "/tasks", Need::Observe),
+    entry(Section::Jobs, "Sources", "/sources", Need::Observe),
+    entry(Section::Jobs, "Sinks", "/sinks", Need::Observe),
+    entry(Section::Jobs, "Second site", "/site", Need::Observe),
     entry(Section::Activity, "Activity", "/activity", Need::Observe),
-    entry(Section::Activity, "Tasks", "/tasks", Need::Observe),
     entry(Section::Activity, "Timeline", "/timeline", Need::Observe),
+    entry(Section::Activity, "Refused requests", "/refused", Need::Observe),
+    entry(Section::Activity, "Availability", "/availability", Need::Observe),
     entry(Section::Activity, "Logs", "/logs", Need::Observe),
     entry(Section::Activity, "Crashes", "/crashes", Need::Observe),
     entry(Section::Activity, "Support", "/support", Need::Observe),
@@ -170,8 +175,11 @@ const TABS: [Entry; 25] = [
     entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
     entry(Section::Access, "Your password", "/settings/password", Need::Admin),
     entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
-    entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Backups", "/settings/backups", Need::Admin),
+    entry(Section::Settings, "Mail", "/settings/mail", Need::Observe),
+    entry(Section::Settings, "Vendor", "/settings/vendor", Need::Observe),
+    entry(Section::Settings, "Connections", "/settings/connections", Need::Observe),
+    entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
     entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
 ];
 
@@ -372,6 +380,14 @@ pub fn render_refused(problem: &Problem, template: &impl Template) -> Answer {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
     Ok(response)
+}
+
+/// Renders a page, as a refusal if there is a problem.
+///
+/// # Errors
+/// As [`render`].
+pub fn render_or_refuse(problem: Option<&Problem>, template: &impl Template) -> Answer {
+    problem.map_or_else(|| render(template), |problem| render_refused(problem, template))
 }
 
 /// What a page says that was reached after a change, by `?done=`; empty otherwise.

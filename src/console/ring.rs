@@ -158,11 +158,24 @@ fn names(node: &Node) -> BTreeMap<NodeId, String> {
 fn view(node: &Node, choice: Choice, may: bool) -> View {
     let (ring, names) = (node.ring(), names(node));
     let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
-    let drawing = draw::draw(&ring, &names, chosen_node);
+    let looks = draw::looks(&ring, &node.live());
+    let drawing = draw::draw(&ring, &looks, &names, chosen_node);
     let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
     let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
     let (kind, sentence) = sentence(&ring, counts);
-    let looks = draw::looks(&ring);
+    let down: Vec<&str> = ring
+        .nodes
+        .iter()
+        .filter(|share| looks.get(&share.id) == Some(&Look::Down))
+        .map(|share| share.name.as_str())
+        .collect();
+    let sentence = match *down.as_slice() {
+        [] => sentence,
+        [one] => format!("{one} is down. {sentence}"),
+        [one, other] => format!("{one} and {other} are down. {sentence}"),
+        _ => format!("{} machines are down. {sentence}", down.len()),
+    };
+
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
     let shares = shares.filter_map(|share| Some((share.clone(), *looks.get(&share.id)?))).collect();
     let chosen = choice.partition.and_then(|id| ring.partitions.iter().find(|partition| partition.id.0 == id));

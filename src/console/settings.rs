@@ -9,9 +9,12 @@ use ringfort_proto::access::scope::Scope;
 
 pub mod audit;
 pub mod backups;
+pub mod certificates;
 pub mod invites;
+pub mod labels;
 pub mod password;
 pub mod running;
+pub mod shared;
 pub mod tokens;
 pub mod updates;
 pub mod users;

@@ -1,13 +1,11 @@
 //! `/sources`: all sources with the form for a new one, and one source with its runs and its form.
 
-use std::collections::BTreeMap;
-
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
-use serde_json::{Map, Value};
 
+use crate::definition::{Fields, Names};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
@@ -22,7 +20,7 @@ use ringfort_node::tasks::TaskAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
-use ringfort_proto::sources::definition::{Document, invalid};
+use ringfort_proto::sources::definition::Document;
 
 pub const LIST: &str = "/sources";
 pub const ONE: &str = "/sources/{name}";
@@ -30,9 +28,10 @@ pub const ACTION: &str = "/sources/{name}/{action}";
 
 /// The longest URL and secret, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
-const TEXT_FIELDS: [&str; 11] =
-    ["from", "bucket", "key", "every", "cron", "zone", "mode", "format", "encoding", "separator", "sheet"];
-const NUMBER_FIELDS: [&str; 2] = ["skip_lines", "max_removed"];
+const FIELDS: Names = Names {
+    texts: &["from", "bucket", "key", "every", "cron", "zone", "mode", "format", "encoding", "separator", "sheet"],
+    numbers: &["skip_lines", "max_removed"],
+};
 
 const DONE: &[(&str, &str)] = &[
     ("create", "The source is made, and its first run starts now."),
@@ -58,42 +57,8 @@ impl Rights {
     }
 }
 
-/// The text in the fields of the form. The secret never goes back to the browser.
-#[derive(Default)]
-struct Fields(BTreeMap<&'static str, String>);
-
-impl Fields {
-    fn by(text: impl Fn(&str) -> String) -> Self {
-        Self(TEXT_FIELDS.into_iter().chain(NUMBER_FIELDS).chain(["name"]).map(|field| (field, text(field))).collect())
-    }
-
-    fn of_document(document: &Document) -> Self {
-        let json = serde_json::to_value(document).unwrap_or_default();
-        Self::by(|field| match json.get(field) {
-            None | Some(Value::Null) => String::new(),
-            Some(Value::String(text)) => text.clone(),
-            Some(number) => number.to_string(),
-        })
-    }
-
-    fn of_form(form: &Form) -> Self {
-        Self::by(|field| form.text(field).trim().to_owned())
-    }
-
-    fn get(&self, field: &str) -> &str {
-        self.0.get(field).map_or("", String::as_str)
-    }
-}
-
 fn document(form: &Form) -> Result<Document, NodeError> {
-    let (fields, mut json) = (Fields::of_form(form), Map::new());
-    let is_given = |field: &&str| !fields.get(field).is_empty();
-    json.extend(TEXT_FIELDS.into_iter().filter(is_given).map(|field| (field.to_owned(), fields.get(field).into())));
-    for field in NUMBER_FIELDS.into_iter().filter(is_given) {
-        let number: u32 = fields.get(field).parse().map_err(|_text| invalid(field, "must be a whole number"))?;
-        json.insert(field.to_owned(), number.into());
-    }
-    let document: Document = serde_json::from_value(Value::Object(json)).map_err(|error| invalid("form", error))?;
+    let document: Document = FIELDS.document(form)?;
     let secret =
         Some(form.text("secret").trim()).filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
     Ok(Document { secret: secret.map(|secret| Secret::new(secret.to_owned())), ..document })
@@ -136,14 +101,14 @@ pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<Str
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>) -> Result<Self, NodeError> {
-        let (rights, mut page) = (Rights::of(&visit.caller), Page::new(node, visit, Section::Data, "Sources"));
+        let (rights, mut page) = (Rights::of(&visit.caller), Page::new(node, visit, Section::Jobs, "Sources"));
         page.live = "/live?view=sources".to_owned();
         let mut source = None;
         if let Some(name) = name {
             source = Some(node.sources().view(name, rights.define).await?);
             (page.title, page.live) = (format!("Source {name}"), format!("/live?view=sources&id={name}"));
         }
-        let fields = source.as_ref().map(|source| Fields::of_document(&source.definition)).unwrap_or_default();
+        let fields = source.as_ref().map(|source| FIELDS.stored(&source.definition)).unwrap_or_default();
         let live = live(node, name, rights).await.unwrap_or_default();
         Ok(Self { page, done: "", live, rights, source, fields, wrong: String::new() })
     }
@@ -153,7 +118,7 @@ impl Frame {
         let problem = Problem::from(error);
         page::render_refused(
             &problem,
-            &Self { fields: Fields::of_form(form), wrong: show::sentence(&problem.detail), ..self },
+            &Self { fields: FIELDS.typed(form), wrong: show::sentence(&problem.detail), ..self },
         )
     }
 }

@@ -3,6 +3,7 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
+use ringfort_node::diagnostics::support::Destination;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
@@ -27,7 +28,9 @@ struct Support {
     bundles: Vec<BundleView>,
     history: Vec<Step>,
     may_send: bool,
-    /// Why the last mail waits.
+    /// None: no way out is set.
+    destination: Option<Destination>,
+    /// What is wrong with mail.
     mail: String,
     done: &'static str,
     wrong: String,
@@ -36,16 +39,23 @@ struct Support {
 async fn draw(node: &Node, visit: &Visit) -> Support {
     let history = node.bundle_history().await;
     let page = Page::new(node, visit, Section::Activity, "Support");
-    let refused = node.mail_state().flatten();
-    let mail = refused.map_or_else(String::new, |why| format!("A mail waits, as the relay does not take it: {why}"));
-    let may_send = node.reaches_support() && visit.caller.may(Need::Operate);
+    let (mail, may_send) = (node.outbox().trouble().unwrap_or_default(), visit.caller.may(Need::Operate));
     let bundles = node.bundles().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
-    Support { page, bundles, history, may_send, mail, done: "", wrong: String::new() }
+    Support {
+        page,
+        bundles,
+        history,
+        may_send,
+        destination: node.bundle_destination(),
+        mail,
+        done: "",
+        wrong: String::new(),
+    }
 }
 
 /// `GET /support`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("sent", "The file is on its way to your vendor.")])?;
+    let done = page::done(&uri, &[("sent", "The file is on its way. The table at the end says to whom.")])?;
     page::render(&Support { done, ..draw(&node, &visit).await })
 }
 

@@ -1,9 +1,15 @@
-//! `/tasks`: all tasks and programs, and one task with its ledger.
+//! `/tasks`: all tasks and programs, one task with its ledger, and the form that defines a task.
 
 use askama::Template;
+use axum::body::Body;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::Uri;
+use ringfort_http::problem::Problem;
+use ringfort_proto::control::rejection::Reason;
 
+use crate::definition::{Fields, Names};
+use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_http::path;
@@ -22,7 +28,12 @@ pub const ACTION: &str = "/tasks/{name}/{action}";
 /// Rows of the ledger on a page.
 const ROWS: usize = 25;
 
+const FIELDS: Names =
+    Names { texts: &["call", "every", "cron", "zone", "on", "overlap", "late", "limit"], numbers: &["tries"] };
 const DONE: &[(&str, &str)] = &[
+    ("create", "The task is created."),
+    ("change", "The task is changed. Its next run uses the new settings."),
+    ("remove", "The task is removed."),
     ("run", "A run was requested. The ledger shows it when it has ended."),
     ("pause", "The task is paused."),
     ("resume", "The task goes on."),
@@ -30,10 +41,16 @@ const DONE: &[(&str, &str)] = &[
 
 #[derive(Template)]
 #[template(path = "tasks/page.html")]
-struct Frame<T: Template> {
+struct Frame {
     page: Page,
     done: &'static str,
-    live: T,
+    live: String,
+    /// None on the list.
+    task: Option<TaskView>,
+    /// A source defines this task.
+    is_source: bool,
+    fields: Fields,
+    wrong: String,
 }
 
 #[derive(Template)]
@@ -77,27 +94,86 @@ pub async fn live(node: &Node, name: Option<&str>, may_operate: bool) -> Option<
     }
 }
 
+impl Frame {
+    async fn of_list(node: &Node, visit: &Visit) -> Self {
+        let page = Page { live: "/live?view=tasks".to_owned(), ..Page::new(node, visit, Section::Jobs, "Tasks") };
+        let live = live(node, None, visit.caller.may(Need::Operate)).await.unwrap_or_default();
+        Self { page, done: "", live, task: None, is_source: false, fields: Fields::default(), wrong: String::new() }
+    }
+
+    async fn of_task(node: &Node, visit: &Visit, name: &str, before: Option<&str>) -> Result<Self, NodeError> {
+        let one = One::of(node, name, before, visit.caller.may(Need::Operate)).await?;
+        let mut page = Page::new(node, visit, Section::Jobs, format!("Task {name}"));
+        if before.is_none() {
+            page.live = format!("/live?view=tasks&id={name}");
+        }
+        let (live, fields, is_source) =
+            (one.render().unwrap_or_default(), FIELDS.stored(&one.task.definition), node.state().source(name).is_ok());
+        Ok(Self { page, done: "", live, task: Some(one.task), is_source, fields, wrong: String::new() })
+    }
+
+    fn has_form(&self) -> bool {
+        !self.is_source && self.task.as_ref().is_none_or(|task| !task.definition.always)
+    }
+
+    /// Shows the form again with what was typed.
+    fn refuse(self, form: &Form, error: NodeError) -> Answer {
+        let problem = Problem::from(error);
+        page::render_refused(
+            &problem,
+            &Self { fields: FIELDS.typed(form), wrong: show::sentence(&problem.detail), ..self },
+        )
+    }
+}
+
 /// `GET /tasks`.
-pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
-    let page = Page { live: "/live?view=tasks".to_owned(), ..Page::new(&node, &visit, Section::Activity, "Tasks") };
-    page::render(&Frame { page, done: "", live: List::of(&node, visit.caller.may(Need::Operate)).await })
+pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of_list(&node, &visit).await })
 }
 
 /// `GET /tasks/{name}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["before", "done"])?);
-    let before = query.text("before")?;
-    let live = One::of(&node, &name, before, visit.caller.may(Need::Operate)).await?;
-    let mut page = Page::new(&node, &visit, Section::Activity, format!("Task {name}"));
-    if before.is_none() {
-        page.live = format!("/live?view=tasks&id={name}");
+    page::render(&Frame {
+        done: page::done_of(&query, DONE)?,
+        ..Frame::of_task(&node, &visit, &name, query.text("before")?).await?
+    })
+}
+
+/// `POST /tasks`.
+pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
+    let name = form.text("name").trim();
+    let made = async {
+        if node.tasks().view(name, false).await.is_ok() {
+            return Err(Reason::Conflict.because(format!("there is a task `{name}` already")).into());
+        }
+        node.tasks().put(&visit.caller, name, &FIELDS.document(&form)?).await
+    };
+    match made.await {
+        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
+        Err(error) => Frame::of_list(&node, &visit).await.refuse(&form, error),
     }
-    page::render(&Frame { page, done: page::done_of(&query, DONE)?, live })
+}
+
+/// `POST /tasks/{name}`.
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?);
+    let frame = Frame::of_task(&node, &visit, &name, None).await?;
+    let changed = async { node.tasks().put(&visit.caller, &name, &FIELDS.document(&form)?).await };
+    match changed.await {
+        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
+        Err(error) => frame.refuse(&form, error),
+    }
 }
 
 /// `POST /tasks/{name}/{action}`.
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, action) = (path::segment(uri.path(), 1)?, path::segment(uri.path(), 2)?);
+    if action == "remove" {
+        node.tasks().act(&visit.caller, &name, TaskAction::Remove).await?;
+        return Ok(page::see_other(&format!("{LIST}?done=remove")));
+    }
     node.tasks().act(&visit.caller, &name, TaskAction::named(&action)?).await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }

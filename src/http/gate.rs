@@ -15,7 +15,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use crate::long_poll;
-use crate::problem::{Problem, ProblemNote};
+use crate::problem::Problem;
+use crate::refusals::Asked;
 use crate::route::{Direct, RefusedRequest, Route, Row, Table};
 use crate::{admission, cookie, cors, host, origin, path, reach};
 use ringfort_base::{flight, time};
@@ -26,7 +27,6 @@ use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::judge::TokenRefusal;
-use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
 
 /// Nodes in the header that sends a device elsewhere: enough that one of them is there, and within any client's head.
 const NODES_TOLD_MAX: usize = 4;
@@ -141,6 +141,7 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let entrance = admit(&gate.node, &mut request, route).await;
         let admitted = entrance.is_ok();
+        let asked = Asked::of(route, &request, from);
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
             Ok(Entrance::Counted) => {
@@ -178,37 +179,10 @@ impl Gate {
             response.status().as_u16(),
             started.elapsed().saturating_sub(waited),
         );
-        if is_for_devices(route.need) {
-            note_refusal(&gate.node, &response, from);
+        if let Some(asked) = asked {
+            asked.count(&gate.node, &response);
         }
         response
-    }
-}
-
-/// Counts what a device was refused.
-fn note_refusal(node: &Node, response: &Response, from: Option<IpAddr>) {
-    let Some(said) = response.extensions().get::<ProblemNote>() else { return };
-    let Some(fault) = fault_of(response.status(), said.code) else { return };
-    node.note_rejection(Rejection { code: said.code, fault, text: &said.detail, from, counted: true });
-}
-
-/// Whose fault a refusal is; of nobody where many ask so on purpose, or where it has an alarm of its own.
-fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
-    match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => None,
-        StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED => None,
-        // Whether there is a value is a question like another.
-        StatusCode::NOT_FOUND
-            if matches!(code, "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state") =>
-        {
-            None
-        }
-        // Ordinary steps of a computation for the cache.
-        _ if matches!(code, "still_computing" | "sources_changed") => None,
-        // A take is also how a gateway learns where a device belongs.
-        _ if code == "held" => None,
-        status if status.is_server_error() => Some(Fault::Ours),
-        _ => Some(Fault::Theirs),
     }
 }
 
@@ -256,7 +230,7 @@ fn tell_age(node: &Node, response: &mut Response) {
     }
 }
 
-fn is_for_devices(need: Need) -> bool {
+pub(super) fn is_for_devices(need: Need) -> bool {
     matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
 }
 
@@ -428,20 +402,4 @@ fn not_so(gate: &Gate, path: &str, request: &Request) -> Response {
     }
     harden(&mut response, None);
     response
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::http::StatusCode;
-
-    use super::fault_of;
-    use ringfort_proto::diagnostics::alarm::rejections::Fault;
-
-    #[test]
-    fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {
-        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
-        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_bucket"), Some(Fault::Theirs));
-        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"), Some(Fault::Ours));
-        assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
-    }
 }

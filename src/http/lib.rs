@@ -28,6 +28,7 @@ pub mod problem;
 pub mod query;
 mod quick;
 pub mod reach;
+pub mod refusals;
 pub mod rescue;
 pub mod route;
 pub mod server;

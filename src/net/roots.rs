@@ -3,12 +3,19 @@
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 
-/// Those in a PEM file, or else those of the system. `SSL_CERT_FILE` and `SSL_CERT_DIR` replace the system's. Blocks.
+/// Those that are given as PEM text or as the path of a PEM file, or else those of the system. `SSL_CERT_FILE` and
+/// `SSL_CERT_DIR` replace the system's. Blocks.
 ///
 /// # Errors
 /// There are none. For people.
-pub fn load(file: Option<&Path>) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn load(given: Option<&str>) -> Result<Vec<CertificateDer<'static>>, String> {
+    if let Some(text) = given.filter(|text| text.contains("-----BEGIN")) {
+        let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().unwrap_or_default();
+        return if found.is_empty() { Err("the PEM text has no whole certificate".to_owned()) } else { Ok(found) };
+    }
+    let file = given.map(Path::new);
     let found = match file {
         Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
         None => rustls_native_certs::load_native_certs(),

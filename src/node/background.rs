@@ -1,10 +1,12 @@
 //! The background tasks that run as long as the node does. Each is restarted after a panic.
 
 use crate::control::Control;
+use crate::diagnostics::availability::Availability;
 use crate::documents::DocumentService;
 use crate::indexes::Indexes;
 use crate::kv::backup::Backups;
 use crate::presence::Presence;
+use crate::settings::Configuration;
 use crate::sinks::SinkService;
 use crate::site::SiteService;
 use crate::tasks::TaskService;
@@ -14,6 +16,8 @@ use crate::{Node, worker};
 pub fn keep_all(node: &Node) {
     kept("ring", node, Node::keep_ring);
     kept("views", node.control(), Control::follow_views);
+    kept("settings", node.configuration(), Configuration::run);
+    kept("availability", node.availability(), Availability::run);
     kept("surveys", node, Node::keep_surveyed);
     kept("repair", node, Node::keep_repaired);
     kept("events", node, Node::keep_events);

@@ -77,7 +77,7 @@ impl Control {
     }
 
     /// Comes as far as the leader, where there is one. Callers that ask at the same time share one question.
-    pub(crate) async fn catch_up_if_possible(&self) {
+    pub async fn catch_up_if_possible(&self) {
         let ask = async {
             if let Err(error) = self.group.catch_up().await {
                 tracing::debug!(%error, "what is not known here is taken for missing");
@@ -133,7 +133,7 @@ impl Control {
     /// # Errors
     /// [`NodeError`].
     pub(crate) async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let what = command.in_words();
+        let what = command.in_words_at(&self.state());
         self.order_in_words(caller, what, command).await
     }
 

@@ -4,6 +4,7 @@
 pub mod activity;
 pub mod alarms;
 pub mod ask_all;
+pub mod availability;
 pub mod blackbox;
 pub mod bundle;
 pub mod crashes;

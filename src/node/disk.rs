@@ -24,6 +24,10 @@ pub struct DataDisk {
 }
 
 impl DataDisk {
+    pub(crate) fn dir(&self) -> &std::path::Path {
+        &self.dir
+    }
+
     pub(crate) fn new(dir: PathBuf, reserve: u64) -> Self {
         Self { dir, reserve: AtomicU64::new(reserve), health: RwLock::default() }
     }

@@ -7,10 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::mpsc;
 use tokio::sync::watch::Sender as WatchSender;
 
 use crate::access::certificate::Authority;
+use crate::access::certificate::uploaded::Uploads;
 use crate::access::refusals::Refusals;
 use crate::access::session::SignIns;
 use crate::cache::Cache;
@@ -20,19 +20,19 @@ use crate::cluster::handoff::Pace;
 use crate::cluster::links::Reach;
 use crate::cluster::members::Turn;
 use crate::cluster::repair::Repair;
+use crate::cluster::restart::Restarts;
 use crate::cluster::view::View;
 use crate::control::Control;
 use crate::diagnostics::activity;
 use crate::diagnostics::alarms::Alarms;
+use crate::diagnostics::availability::Availability;
 use crate::diagnostics::blackbox::{BlackBoxes, last_minutes};
 use crate::diagnostics::bundle::Bundles;
 use crate::diagnostics::crashes::last_words::Ends;
 use crate::diagnostics::inside;
 use crate::diagnostics::load::Figures;
-use crate::diagnostics::mail::Mail;
+use crate::diagnostics::mail::outbox::Outbox;
 use crate::diagnostics::series::Series;
-use crate::diagnostics::snmp::Master;
-use crate::diagnostics::support::Support;
 use crate::diagnostics::telemetry::Telemetry;
 use crate::diagnostics::timeline::Timeline;
 use crate::diagnostics::top_clients::Counted;
@@ -45,7 +45,7 @@ use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
 use crate::register::Registers;
-use crate::settings::{ReloadRequest, Settings};
+use crate::settings::Configuration;
 use crate::sinks::SinkService;
 use crate::site::SiteService;
 use crate::sources::Sources;
@@ -140,15 +140,17 @@ struct Inner {
     data_dir: std::path::PathBuf,
     updates: Updates,
     bundles: Bundles,
-    support: Support,
-    mail: Mail,
-    snmp: Master,
+    outbox: Outbox,
+    /// Why `snmpd` is not reached.
+    snmp_failure: Mutex<Option<String>>,
     /// Which directories it and those in it are.
     roots: Roots,
     /// Which single ones the next start needs.
     files: Mutex<Files>,
-    settings: WatchSender<Arc<Settings>>,
-    reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
+    configuration: Arc<Configuration>,
+    uploads: Uploads,
+    restarts: Restarts,
+    availability: Arc<Availability>,
     ends: Ends,
     boxes: BlackBoxes,
     last_minutes: last_minutes::LastMinutesCache,
@@ -292,6 +294,31 @@ impl Node {
     #[must_use]
     pub fn registers(&self) -> &Registers {
         &self.0.registers
+    }
+
+    #[must_use]
+    pub fn configuration(&self) -> &Arc<Configuration> {
+        &self.0.configuration
+    }
+
+    #[must_use]
+    pub fn certificate_uploads(&self) -> &Uploads {
+        &self.0.uploads
+    }
+
+    #[must_use]
+    pub fn restarts(&self) -> &Restarts {
+        &self.0.restarts
+    }
+
+    #[must_use]
+    pub fn availability(&self) -> &Arc<Availability> {
+        &self.0.availability
+    }
+
+    #[must_use]
+    pub fn outbox(&self) -> &Outbox {
+        &self.0.outbox
     }
 
     /// This node's copy of the control state.

@@ -17,18 +17,15 @@ use crate::cluster::join::{Applicant, JoinError};
 use crate::cluster::peers::{Lanes, Post, Way};
 use crate::cluster::{damaged_files, join};
 use crate::diagnostics::drill;
-use crate::diagnostics::mail::MailOptions;
-use crate::diagnostics::snmp::Master;
-use crate::diagnostics::support::Support;
 use crate::diagnostics::telemetry::OPERATIONS;
 use crate::error::NodeError;
-use crate::update::UpdateOptions;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::{flight, rng, time};
+use ringfort_config::Config;
 use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group;
 use ringfort_control::group::Group;
@@ -41,7 +38,6 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;
 use ringfort_proto::control;
 use ringfort_proto::control::members::{LayoutCommit, ZONE_DEFAULT};
-use ringfort_proto::kv::backup::Schedule;
 use ringfort_store::data_dir::{DataDir, DataDirError};
 use ringfort_store::identity;
 use ringfort_store::identity::peer::PeerFiles;
@@ -81,12 +77,8 @@ pub struct NodeOptions {
     pub weight: Option<u32>,
     /// Whether plans wait for an operator, in the whole cluster; none: as the cluster knows it.
     pub plans_wait: Option<bool>,
-    /// When and where it makes backups by itself.
-    pub backups: Option<Schedule>,
-    pub updates: UpdateOptions,
-    pub support: Support,
-    pub mail: Option<MailOptions>,
-    pub snmp: Master,
+    /// All else that the machine's own configuration says.
+    pub config: Config,
     /// Lets it into a cluster, where it is in none yet.
     pub join: Option<JoinToken>,
 }

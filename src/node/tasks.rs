@@ -34,6 +34,7 @@ use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
 
 mod dispatcher;
+mod health;
 pub(crate) mod lease;
 pub mod ledger;
 mod runner;

@@ -6,17 +6,14 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rust_embed::RustEmbed;
-use self_update::VerifyingKey;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, watch};
-use zipsign_api::keys::parse_verifying_key;
 
 use crate::access::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
 use crate::kv::import::Pieces;
-use crate::update::download::{Channel, Vendor};
+use crate::update::download::Channel;
 use crate::update::view::UpdateView;
 use crate::{Node, worker};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
@@ -30,54 +27,17 @@ use ringfort_store::{data_dir, slots};
 mod archive;
 pub mod download;
 pub mod keeper;
+pub mod keys;
 pub mod view;
 
 const RECEIVING: &str = "receiving a release";
 
-/// Keys of the vendor that are built in.
-#[derive(RustEmbed)]
-#[folder = "../../installer/keys"]
-struct BuiltIn;
-
-/// What the configuration says of releases.
-#[derive(Debug, Clone, Default)]
-pub struct UpdateOptions {
-    /// Releases that one of these signed are taken.
-    pub keys: Vec<VerifyingKey>,
-    pub vendor: Option<Vendor>,
-}
-
-impl UpdateOptions {
-    /// With the keys that are built in, and those in these files.
-    #[must_use]
-    pub fn new(key_files: &[PathBuf], vendor: Option<Vendor>) -> Self {
-        let built_in = BuiltIn::iter().filter(|name| name.ends_with(".pub")).filter_map(|name| BuiltIn::get(&name));
-        let mut keys: Vec<_> = built_in.filter_map(|file| parse_verifying_key(&file.data).ok()).collect();
-        for path in key_files {
-            let key = fs::read(path).map_err(|error| error.to_string());
-            match key.and_then(|bytes| parse_verifying_key(&bytes).map_err(|error| error.to_string())) {
-                Ok(key) => keys.push(key),
-                Err(error) => tracing::error!(error, path = %path.display(), "a key for releases cannot be read"),
-            }
-        }
-        Self { keys: keys.into_iter().map(|key| key.to_bytes()).collect(), vendor }
-    }
-}
-
 /// The updates of a node.
+#[derive(Default)]
 pub struct Updates {
-    options: UpdateOptions,
     /// One release comes in at a time.
     receiving: Mutex<()>,
-    switches: watch::Sender<bool>,
-}
-
-impl Updates {
-    /// By this configuration.
-    #[must_use]
-    pub fn new(options: UpdateOptions) -> Self {
-        Self { options, receiving: Mutex::default(), switches: watch::Sender::new(false) }
-    }
+    pub(crate) switches: watch::Sender<bool>,
 }
 
 /// What an operator orders of an update that is there.
@@ -137,7 +97,7 @@ impl Node {
     ) -> Result<Option<UpdateView>, NodeError> {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
-        let (vendor, data) = (self.0.updates.options.vendor.clone().ok_or_else(missing)?, self.0.data_dir.clone());
+        let (vendor, data) = (self.settings().vendor.clone().ok_or_else(missing)?, self.0.data_dir.clone());
         // Into a file of its own, so that a slow vendor does not hold up a release that somebody uploads.
         let fetched = worker::block(RECEIVING, move || {
             let mut file = data_dir::unnamed(&data).map_err(io_error)?;
@@ -242,10 +202,10 @@ impl Node {
 
     /// Checks what came in, and puts it in its place. The inner error is for people.
     async fn unpack(&self) -> Result<Result<String, String>, NodeError> {
-        let (data, keys) = (self.0.data_dir.clone(), self.0.updates.options.keys.clone());
+        let (data, keys) = (self.0.data_dir.clone(), self.settings().update_keys.clone());
         worker::block("unpacking a release", move || {
             let incoming = slots::directory(&data, "incoming");
-            let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &keys);
+            let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &keys::trusted(&keys));
             let Ok(release) = &unpacked else {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);

@@ -37,6 +37,7 @@ mod access;
 mod audit_text;
 mod buckets;
 pub mod bytes;
+pub mod difference;
 mod documents;
 pub mod election;
 pub mod format;
@@ -49,6 +50,7 @@ pub mod rejection;
 pub mod restore;
 pub mod schemas;
 pub mod secret;
+pub mod settings;
 mod sinks;
 mod site;
 mod sources;
@@ -304,6 +306,7 @@ pub enum Command {
         floor: u64,
     },
     Schema(schemas::SchemaCommand),
+    Set(settings::Changes),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -496,6 +499,7 @@ impl State {
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::Schema(command) => self.apply_to_schemas(command),
+            Command::Set(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
             Command::Ordered { by, what, command } => self.order(by, what, *command),

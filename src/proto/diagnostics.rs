@@ -3,6 +3,7 @@
 
 pub mod agree;
 pub mod alarm;
+pub mod availability;
 pub mod crash;
 pub mod dates;
 pub mod diagnosis;
@@ -11,6 +12,7 @@ pub mod figures;
 pub mod flood;
 pub mod logline;
 pub mod old_quotes;
+pub mod refusals;
 pub mod rescue;
 pub mod restarts;
 pub mod shared;

@@ -8,6 +8,7 @@
 //! it gets the heartbeats and chooses the commands.
 
 pub mod definition;
+pub mod health;
 pub mod ledger;
 pub mod lives;
 pub mod program;

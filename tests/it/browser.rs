@@ -14,6 +14,9 @@ mod pages;
 mod people;
 mod register;
 mod rescue;
+mod setup;
 mod sight;
 mod sinks;
 mod watch;
+
+pub use driver::artefacts;

@@ -460,7 +460,7 @@ async fn a_crash_appears_on_the_open_page_that_it_fits() {
     let mut other = ann.stream("/live?view=crashes&kind=oom").await;
     let mut text = String::new();
     until_it_says(&mut fits, &mut text, "event: beat").await;
-    assert!(text.contains("event: crashes") && text.contains("No crash report fits"), "{text}");
+    assert!(text.contains("event: crashes") && text.contains("No crash report matches"), "{text}");
     std::fs::write(&file, "panic-task").unwrap();
     text.clear();
     until_it_says(&mut fits, &mut text, "a drill made this task panic").await;

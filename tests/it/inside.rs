@@ -134,7 +134,7 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
     let mut nodes = cluster(dir.path(), 3).await;
     let sam = Browser::signed_in(&nodes[0], "sam", &["support"]).await;
     let page = sam.page("/runtime?node=3").await;
-    assert!(page.contains("No task has failed since n3 started."), "{page}");
+    assert!(page.contains("No routine has failed since n3 started."), "{page}");
     assert!(
         page.contains("sse-connect=\"/live?view=runtime&#38;node=3\"") || page.contains("view=runtime&amp;node=3"),
         "{page}"

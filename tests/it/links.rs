@@ -58,7 +58,7 @@ async fn who_is_heard_and_hears_nobody_is_down_and_not_called_silent() {
         Some(down["cause"].as_str()?.to_owned())
     })
     .await;
-    assert!(cause.contains("is running, but the other machines cannot reach it"), "{cause}");
+    assert!(cause.contains("does not answer the other machines, although messages from it still arrive"), "{cause}");
     cluster.cut("");
 }
 

@@ -119,7 +119,8 @@ async fn answers_are_what_the_document_says() {
         }
         let path = template.replace("{bucket}", "airports").replace("{name}", "airports").replace("{key}", "EDDF");
         let path = path.replace("/v1/crashes/{id}", &format!("/v1/crashes/{}", crash.as_str()));
-        let path = path.replace("/v1/sources/airports", "/v1/sources/feed");
+        let path =
+            path.replace("/v1/sources/airports", "/v1/sources/feed").replace("/settings/airports", "/settings/mail_to");
         let path =
             path.replace("/register/airports", "/register/devices").replace("airports/refused", "devices/refused");
         let path = path.replace("/ids", &format!("/ids?hour={}", &parked[..13]));

@@ -28,7 +28,7 @@ async fn three(net: &Machines, dir: &Path) -> Vec<Node> {
 }
 
 /// Makes bundles until the report has all these words in the section with that id; returns the last one.
-async fn says(node: &Node, id: &str, words: &[&str]) -> Value {
+pub async fn says(node: &Node, id: &str, words: &[&str]) -> Value {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let (made, files) = unpacked(node, json!({})).await;

@@ -340,7 +340,7 @@ async fn pages_tell_why(patient: &Patient) {
     assert!(page.contains(&format!("/crashes/{id}")) && !page.contains("<script"), "{page}");
     let list = ann.page("/crashes").await;
     assert!(list.contains("5 crashes with one cause") && list.contains(&id), "{list}");
-    assert!(ann.page("/crashes?kind=panic").await.contains("No crash report fits"));
+    assert!(ann.page("/crashes?kind=panic").await.contains("No crash report matches"));
     let report = ann.page(&format!("/crashes/{id}")).await;
     assert!(report.contains("Last lines of its log") && report.contains("Export as JSON"), "{report}");
     let export = ann.ask("GET", &format!("/v1/crashes/{id}")).await;

@@ -422,6 +422,13 @@ async fn what_is_not_in_the_table_is_not_served() {
 
 /// What a button does, and the row by which a token does the same.
 const PAIRS: &[(&str, &str, &str)] = &[
+    ("/members/{id}/restart", "POST", "/v1/members/{id}/restart"),
+    ("/data/{bucket}/about", "PUT", "/v1/buckets/{name}"),
+    ("/tasks", "PUT", "/v1/tasks/{name}"),
+    ("/tasks/{name}", "PUT", "/v1/tasks/{name}"),
+    ("/settings/shared/{group}", "PUT", "/v1/settings/{name}"),
+    ("/settings/certificates", "PUT", "/v1/certificate"),
+    ("/settings/certificates/remove", "DELETE", "/v1/certificate"),
     ("/members/invite", "POST", "/v1/invites"),
     ("/members/{id}/drain", "POST", "/v1/members/{id}/drain"),
     ("/members/{id}/undrain", "POST", "/v1/members/{id}/undrain"),

@@ -32,11 +32,7 @@ pub async fn open(dir: &Path) -> OpenNode {
         zone: None,
         weight: None,
         plans_wait: None,
-        backups: None,
-        updates: Default::default(),
-        support: Default::default(),
-        mail: None,
-        snmp: None,
+        config: Default::default(),
         join: None,
     };
     open::open(options, || Box::new(|error| panic!("{error}"))).await.unwrap()

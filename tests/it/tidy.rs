@@ -17,10 +17,10 @@ const LAYERS: [(&str, &str); 11] = [
     ("net", "base proto"),
     ("config", "base proto"),
     ("control", "base proto store"),
-    ("node", "base control net proto store"),
+    ("node", "base config control net proto store"),
     ("http", "base node proto"),
     ("api", "base http node proto"),
-    ("console", "base http node proto"),
+    ("console", "base config http node proto"),
     ("cli", "base config net node proto store"),
 ];
 

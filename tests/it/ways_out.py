@@ -53,7 +53,8 @@ class Relay:
         (HERE / to).mkdir(exist_ok=True)
         for part in mail.iter_attachments():
             (HERE / to / part.get_filename()).write_bytes(part.get_content())
-        note("mail", to=to, subject=mail["subject"], bytes=len(envelope.content), text=mail.get_body().get_content())
+        text = mail.get_body().get_content()
+        note("mail", to=to, subject=mail["subject"], bytes=len(envelope.content), text=text, helo=session.host_name)
         if session.fault == "slow":
             # Longer than a sender waits for any other answer: one that gives up here sends the mail twice.
             await asyncio.sleep(35)
@@ -61,7 +62,9 @@ class Relay:
 
 
 def login(server, session, envelope, mechanism, given):
-    return AuthResult(success=given == (b"ringfort", (HERE / "password").read_bytes()), handled=False)
+    ok = given == (b"ringfort", (HERE / "password").read_bytes())
+    note("login", ok=ok)
+    return AuthResult(success=ok, handled=False)
 
 
 async def relay(kind, limit, *faults):

@@ -14,22 +14,23 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cluster_faces::{cluster, get};
+use crate::settings::set;
 use crate::support::{Ended, Node, call, command, ended, eventually, spawn_logged};
 use crate::tls_files::write_pair;
 
-const PASSWORD: &str = "tall-ships-and-a-star";
+pub const PASSWORD: &str = "tall-ships-and-a-star";
 const ANN: &str = "ann@vendor.example";
 const BOB: &str = "bob@vendor.example";
 
 /// The other end, and a directory for all of a test.
-struct Site {
+pub struct Site {
     dir: tempfile::TempDir,
     server: Child,
     ports: Vec<u16>,
 }
 
 impl Site {
-    async fn start(words: &[&str]) -> Self {
+    pub async fn start(words: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         write_pair(dir.path(), -1, 20);
         fs::write(dir.path().join("password"), PASSWORD).unwrap();
@@ -46,8 +47,19 @@ impl Site {
         Self { dir, server, ports }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// The settings that reach the relay.
+    pub fn mail_settings(&self) -> [(&'static str, String); 5] {
+        [
+            ("mail_server", format!("smtp://localhost:{}", self.ports[0])),
+            ("mail_to", "operator@site.example".to_owned()),
+            ("mail_user", "ringfort".to_owned()),
+            ("mail_password", PASSWORD.to_owned()),
+            ("mail_ca", fs::read_to_string(self.path("cert.pem")).unwrap()),
+        ]
     }
 
     async fn node(&self, environment: &[(&str, &str)]) -> Node {
@@ -94,7 +106,7 @@ impl Site {
         ended
     }
 
-    fn events(&self, kind: &str) -> Vec<Value> {
+    pub fn events(&self, kind: &str) -> Vec<Value> {
         let text = fs::read_to_string(self.path("events")).unwrap_or_default();
         text.lines()
             .filter_map(|line| serde_json::from_str(line).ok())
@@ -102,7 +114,7 @@ impl Site {
             .collect()
     }
 
-    fn mails(&self, subject: &str) -> Vec<Value> {
+    pub fn mails(&self, subject: &str) -> Vec<Value> {
         self.events("mail").into_iter().filter(|mail| mail["subject"].as_str().unwrap().contains(subject)).collect()
     }
 
@@ -132,6 +144,10 @@ impl Drop for Site {
     fn drop(&mut self) {
         let _gone = self.server.kill().and_then(|()| self.server.wait());
     }
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Lines that do not pack: each adds about 9 kB to a bundle.
@@ -205,11 +221,15 @@ async fn the_text_of_a_mail_hides_the_names_that_its_bundle_hides() {
 }
 
 #[tokio::test]
-async fn the_console_shows_a_refusal_although_a_later_mail_passed() {
+async fn a_mail_that_is_refused_for_good_is_given_up_and_shown_although_a_later_one_passed() {
     let site = Site::start(&["relay", "starttls", "10000000"]).await;
     let node = site.mailing_node("smtp", &format!("nobody@vendor.example, {ANN}"), &[]).await;
     site.ok(&["bundle", "send"]);
-    eventually("one mail has passed", async || (site.waiting() == 1).then_some(())).await;
+    site.all_sent(60).await;
+    assert_eq!(site.mails("bundle").len(), 1);
+    assert_eq!(site.mails("bundle")[0]["helo"].as_str(), Some(host_name().as_str()));
+    eventually("the alarm", async || node.status().await["alarms"].to_string().contains("mail_failing").then_some(()))
+        .await;
     let page = call(&node.client("t", &["admin"]).await, "GET", "/support", &[], "").await;
     assert!(
         page.text().contains("No such mailbox") && page.text().contains("mails diagnostics bundle"),
@@ -253,7 +273,7 @@ async fn the_password_of_the_relay_in_a_log_stops_the_bundle() {
 #[tokio::test]
 async fn an_upload_goes_through_the_proxy_keeps_its_signature_and_follows_no_redirect() {
     let site = Site::start(&["vendor"]).await;
-    let url = format!("https://localhost:{}/in?sig=S3cret", site.ports[0]);
+    let url = format!("https://localhost:{}/in/?sig=S3cret", site.ports[0]);
     let (proxy, authority) = (format!("http://127.0.0.1:{}", site.ports[1]), site.path("cert.pem"));
     let environment = [
         ("RINGFORT_SUPPORT_URL", url.as_str()),
@@ -273,7 +293,7 @@ async fn an_upload_goes_through_the_proxy_keeps_its_signature_and_follows_no_red
     site.ok(&["bundle", "open", "upload.zip"]);
     assert_eq!(fs::read_to_string(site.path("upload/manifest.json")).unwrap(), seen);
     let history = site.ok(&["bundle", "history"]).out;
-    assert!(history.contains(&format!("{id} to https://localhost")) && !history.contains("S3cret"), "{history}");
+    assert!(history.contains(&format!("{id} to “https://localhost")) && !history.contains("S3cret"), "{history}");
 
     fs::write(site.path("redirect"), "").unwrap();
     let refused = site.run(&["bundle", "send"]);
@@ -298,4 +318,40 @@ async fn a_download_is_listed_without_a_majority_too() {
     call(&nodes[0].owner(), "GET", &format!("/v1/debug/bundles/{id}"), &[], "").await;
     let listed = get(&nodes[0], "/v1/debug/bundles").await;
     assert_eq!(listed["history"][0]["what"], format!("downloads diagnostics bundle {id}"));
+}
+
+#[tokio::test]
+async fn a_signed_address_is_used_as_given() {
+    let site = Site::start(&["vendor"]).await;
+    let target = "/in/case%2017.zip?X-Amz-Signature=a%2Fb&x=1";
+    let (url, authority) = (format!("https://localhost:{}{target}", site.ports[0]), site.path("cert.pem"));
+    let _node = site.node(&[("RINGFORT_SUPPORT_URL", &url), ("RINGFORT_UPDATE_CA", authority.to_str().unwrap())]).await;
+    site.ok(&["bundle", "send"]);
+    assert_eq!(site.events("upload")[0]["target"], target);
+}
+
+#[tokio::test]
+async fn a_refused_login_pauses_the_queue_until_the_password_is_set() {
+    let site = Site::start(&["relay", "starttls", "10000000"]).await;
+    let node = site.node(&[]).await;
+    for (key, value) in site.mail_settings() {
+        set(&node, key, value).await;
+    }
+    set(&node, "support_mail", format!("{ANN}, {BOB}")).await;
+    site.ok(&["config", "test", "mail"]);
+    let logins = || site.events("login").iter().filter(|login| login["ok"] == false).count();
+    let before = logins();
+    fs::write(site.path("password"), "changed-at-the-relay").unwrap();
+    site.ok(&["bundle", "send"]);
+    eventually("the alarm", async || {
+        node.status().await["alarms"].to_string().contains("Mail is paused").then_some(())
+    })
+    .await;
+    assert!(site.run(&["bundle", "send"]).err.contains("mail is paused"));
+    assert_eq!((logins() - before, site.waiting()), (1, 2));
+
+    site.ok(&["config", "set", "mail_password", "--file", "password"]);
+    site.all_sent(60).await;
+    let got: Vec<Value> = site.mails("bundle").iter().map(|mail| mail["to"].clone()).collect();
+    assert_eq!((got, logins() - before), (vec![ANN.into(), BOB.into()], 1));
 }

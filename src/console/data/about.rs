@@ -1,19 +1,29 @@
-//! `/data/{bucket}/about`: a bucket's definition in words, import and export, and its removal.
+//! `/data/{bucket}/about`: a bucket's definition in words and as a form, import and export, and its removal.
 
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use ringfort_base::time;
+use ringfort_http::problem::Problem;
+use ringfort_http::query;
+use ringfort_node::kv::buckets::BucketOptions;
+use ringfort_proto::kv::bucket::Class;
+use serde::Deserialize;
+use serde_json::json;
 
 use crate::data::promise::Promise;
 use crate::data::{promise, snippets};
+use crate::definition::{Fields, Names};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
+use crate::show;
 use crate::{data, page};
 use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
-/// Bytes of the form: a name.
+const FIELDS: Names = Names { texts: &["ttl", "class"], numbers: &["n", "r", "w"] };
+/// Bytes of a form: a name, or a few numbers.
 const FORM_BYTES_MAX: usize = 4 * 1024;
 
 /// What is said on the page besides the bucket itself.
@@ -23,6 +33,9 @@ pub struct PageNotes {
     pub wrong_import: Option<String>,
     /// Why it was not removed.
     pub wrong_name: Option<&'static str>,
+    /// Why its settings were not changed, and what was typed.
+    pub wrong_change: Option<(String, Form)>,
+    pub done: &'static str,
 }
 
 #[derive(Template)]
@@ -43,6 +56,9 @@ struct About {
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
+    fields: Fields,
+    /// Its quorums are majorities, and its values never expire.
+    is_strong: bool,
 }
 
 /// `GET /data/{bucket}/about`.
@@ -50,7 +66,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     node.control().bucket_view(&bucket).await?;
-    draw(&node, &visit, StatusCode::OK, &bucket, &host::origin(&node, &parts), PageNotes::default())
+    let done = page::done(&parts.uri, &[("changed", "The bucket is changed.")])?;
+    draw(
+        &node,
+        &visit,
+        StatusCode::OK,
+        &bucket,
+        &host::origin(&node, &parts),
+        PageNotes { done, ..PageNotes::default() },
+    )
 }
 
 /// Draws the page of a bucket.
@@ -60,6 +84,10 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
     let view = node.control().bucket_here(bucket)?;
     let definition = &view.definition;
+    let ttl = definition.ttl_ms.map(time::short_duration);
+    let stored =
+        json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl, "class": definition.class });
+    let fields = said.wrong_change.as_ref().map_or_else(|| FIELDS.stored(&stored), |(_, form)| FIELDS.typed(form));
     let template = About {
         page: Page::new(node, visit, Section::Data, bucket),
         url: data::bucket_url(bucket),
@@ -73,9 +101,43 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: definition.kind != Kind::Register,
+        fields,
+        is_strong: definition.kind.is_strong(),
         bucket: bucket.to_owned(),
     };
     page::render_as(status, &template)
+}
+
+#[derive(Deserialize)]
+struct Change {
+    n: Option<u8>,
+    r: Option<u8>,
+    w: Option<u8>,
+    ttl: Option<String>,
+    class: Option<Class>,
+}
+
+/// `POST /data/{bucket}/about`.
+pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let bucket = data::bucket_of(&parts.uri)?;
+    let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
+    // A change must not create a bucket that somebody has just removed.
+    node.control().bucket_view(&bucket).await?;
+    let changed = async {
+        let Change { n, r, w, ttl, class } = FIELDS.document(&form)?;
+        let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
+        let options = BucketOptions { n, r, w, ttl_ms, class, ..BucketOptions::default() };
+        Ok::<_, Problem>(node.control().put_bucket(&visit.caller, &bucket, options).await?)
+    };
+    match changed.await {
+        Ok(_) => Ok(page::see_other(&format!("{}/about?done=changed", data::bucket_url(&bucket)))),
+        Err(problem) => {
+            let said =
+                PageNotes { wrong_change: Some((show::sentence(&problem.detail), form)), ..PageNotes::default() };
+            draw(&node, &visit, problem.status, &bucket, &host::origin(&node, &parts), said)
+        }
+    }
 }
 
 /// `POST /data/{bucket}/remove`: the bucket and all its data, where its name was typed.

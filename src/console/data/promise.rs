@@ -53,7 +53,7 @@ Kind::Register => "Each id has one holder at a time, and only the holder can sav
         ),
         class: match class {
             Class::Losable => "Under overload, requests for this data are refused first.",
-            Class::Normal => "Under overload, requests for this data are treated like most others.",
+            Class::Normal => "Under overload, requests for losable buckets are refused before these, and those for critical buckets after.",
             Class::Critical => "Under overload, requests for this data are refused last.",
         },
         life: match life(ttl_ms) {

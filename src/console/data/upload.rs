@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use askama::Template;
 use axum::Extension;
 use axum::extract::{Request, State};
 
+use crate::data::about;
 use crate::data::about::PageNotes;
 use crate::data::imports::Imports;
-use crate::data::{about, wizard};
 use crate::page::{Answer, Visit};
+use crate::page::{Page, Section};
 use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
 
@@ -44,6 +46,29 @@ pub async fn import(
     }
 }
 
+#[derive(Template)]
+#[template(path = "data/import_new.html")]
+struct NewImport {
+    page: Page,
+    bucket: String,
+    wrong: String,
+}
+
+impl NewImport {
+    fn of(node: &Node, visit: &Visit) -> Self {
+        Self {
+            page: Page::new(node, visit, Section::Data, "Import a file"),
+            bucket: String::new(),
+            wrong: String::new(),
+        }
+    }
+}
+
+/// `GET /data/new/import`.
+pub async fn ask(State(node): State<Node>, visit: Visit) -> Answer {
+    std::future::ready(page::render(&NewImport::of(&node, &visit))).await
+}
+
 /// `POST /data/new/import`: the bucket is named in the form, and made where it is missing.
 pub async fn import_new(
     State(node): State<Node>,
@@ -57,7 +82,10 @@ pub async fn import_new(
     let bucket = fields.text("bucket").to_owned();
     match begin(&node, &imports, &visit, &bucket, &fields, upload).await {
         Ok(url) => Ok(page::see_other(&url)),
-        Err(problem) => wizard::refuse_import(&node, &visit, &problem),
+        Err(problem) => page::render_refused(
+            &problem,
+            &NewImport { bucket, wrong: show::sentence(&problem.detail), ..NewImport::of(&node, &visit) },
+        ),
     }
 }
 

@@ -13,7 +13,6 @@ use crate::data::promise::Promise;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
-use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_node::kv::buckets::BucketOptions;
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
@@ -56,8 +55,6 @@ struct Wizard {
     wrong_name: Option<String>,
     wrong_ttl: Option<String>,
     wrong_strong: Option<String>,
-    /// Why a file was not imported.
-    wrong_import: Option<String>,
 }
 
 impl Answers {
@@ -140,16 +137,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
 
 fn begin(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
     let page = Page::new(node, visit, Section::Data, "New bucket");
-    Wizard { page, answers, outcome: None, wrong_name: None, wrong_ttl: None, wrong_strong: None, wrong_import: None }
-}
-
-/// The page again where its import was refused.
-///
-/// # Errors
-/// As [`page::render`].
-pub fn refuse_import(node: &Node, visit: &Visit, problem: &Problem) -> Answer {
-    let wizard = begin(node, visit, Answers::of(&Form::default()));
-    page::render_refused(problem, &Wizard { wrong_import: Some(show::sentence(&problem.detail)), ..wizard })
+    Wizard { page, answers, outcome: None, wrong_name: None, wrong_ttl: None, wrong_strong: None }
 }
 
 /// The answers with what comes of them, or what is wrong with them.

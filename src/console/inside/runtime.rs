@@ -80,9 +80,11 @@ impl View {
         }
         let failed: Vec<&TaskView> = inside.tasks.iter().filter(|task| task.failed > 0).collect();
         match failed.as_slice() {
-            [] => ("ok", format!("No task has failed since {} started.", self.name)),
-            [one] => ("warn", format!("One kind of task has failed since {} started: {}.", self.name, one.name)),
-            several => ("warn", format!("{} kinds of tasks have failed since {} started.", several.len(), self.name)),
+            [] => ("ok", format!("No routine has failed since {} started.", self.name)),
+            [one] => ("warn", format!("One kind of routine has failed since {} started: {}.", self.name, one.name)),
+            several => {
+                ("warn", format!("{} kinds of routines have failed since {} started.", several.len(), self.name))
+            }
         }
     }
 

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::code::Code;
 
 use crate::alarms::AlarmView;
 use crate::page::{Answer, Page, Refused, Section, Visit};
@@ -23,6 +25,8 @@ use ringfort_proto::diagnostics::logline::text;
 /// The page.
 pub const TIMELINE: &str = "/timeline";
 
+/// Alarms with one cause begin within this time, and end so.
+const TOGETHER_MS: u64 = 60_000;
 /// How far back one can look, by name.
 pub const BACK: [(&str, &str); 5] =
     [("1h", "Last hour"), ("6h", "Last 6 hours"), ("1d", "Last day"), ("7d", "Last 7 days"), ("", "All that is kept")];
@@ -140,6 +144,21 @@ impl View {
     }
 }
 
+/// Drops the alarms that merely come with another one, so that a dead machine is one row.
+pub fn fold_alarms(entries: &mut Vec<EntryView>) {
+    let alarm = |entry: &EntryView| {
+        Some((Code::named(entry.code.as_deref()?)?, entry.kind.clone(), time::parse_rfc3339(&entry.at)?))
+    };
+    let all: Vec<_> = entries.iter().filter_map(alarm).collect();
+    entries.retain(|entry| {
+        alarm(entry).is_none_or(|(code, kind, at_ms)| {
+            !all.iter().any(|(root, its_kind, root_ms)| {
+                code.follows_from().contains(root) && *its_kind == kind && root_ms.abs_diff(at_ms) <= TOGETHER_MS
+            })
+        })
+    });
+}
+
 /// How an entry is drawn.
 #[must_use]
 pub fn kind(entry: &EntryView) -> (&'static str, &'static str) {
@@ -248,6 +267,9 @@ async fn view(node: &Node, choice: Choice) -> View {
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| format!("machine {id}"));
     let unanswered = told.unanswered.iter().map(|(id, why)| (name(id), *why)).collect();
     let wrong = alarms::of_all(&node.alarms_of_all().await.alarms, &names);
+    if choice.kind.is_empty() && choice.text.is_empty() {
+        fold_alarms(&mut told.entries);
+    }
     let wanted = choice.text.to_lowercase();
     told.entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));
     View { wrong, choice, entries: told.entries, more: told.more, unanswered, names }

@@ -27,6 +27,7 @@ use ringfort_proto::control::members::MemberState;
 pub const ONE: &str = "/members/{id}";
 /// Devices are asked to go elsewhere.
 pub const DRAIN: &str = "/members/{id}/drain";
+pub const RESTART: &str = "/members/{id}/restart";
 /// They come back.
 pub const UNDRAIN: &str = "/members/{id}/undrain";
 /// It gives away what it owns and goes.
@@ -43,7 +44,8 @@ pub const TIMES: [(&str, &str); 5] =
     [("1h", "An hour"), ("15m", "15 minutes"), ("8h", "8 hours"), ("3d", "3 days"), ("", "Until I end it")];
 
 /// What a page says after a change.
-const DONE: [(&str, &str); 5] = [
+const DONE: [(&str, &str); 6] = [
+    ("restarts", "The machine restarts. This page shows when it is back."),
     ("drained", "Devices are asked to use other machines."),
     ("undrained", "It takes devices again."),
     ("leaves", "Its data is being copied to the other machines. Leave it running until it is gone from the list."),
@@ -302,6 +304,13 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
     let changed = node.divert(&visit.caller, &member.id.to_string(), None).await;
     let changed = changed.map(|_part| "undrained").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "drain", changed })
+}
+
+/// `POST /members/{id}/restart`.
+pub async fn restart(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let FormRequest { member, .. } = read_form(&node, request).await?;
+    let changed = node.restarts().order(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
+    answer(&node, &visit, member, ActionResult { what: "restart", changed })
 }
 
 /// `POST /members/{id}/leave`.

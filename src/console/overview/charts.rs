@@ -130,10 +130,10 @@ impl Slots {
 
     fn latencies(&self, filled: &BTreeMap<NodeId, Filled>) -> Vec<Line> {
         let lines: [(&str, &str, usize, Figure); 4] = [
-            ("Reads, half within", "c1 thin", 0, |o| o.p50_us),
-            ("Reads, 99 % within", "c1", 0, |o| o.p99_us),
-            ("Writes, half within", "c2 thin", 1, |o| o.p50_us),
-            ("Writes, 99 % within", "c2", 1, |o| o.p99_us),
+            ("Reads, median", "c1 thin", 0, |o| o.p50_us),
+            ("Reads, 99th percentile", "c1", 0, |o| o.p99_us),
+            ("Writes, median", "c2 thin", 1, |o| o.p50_us),
+            ("Writes, 99th percentile", "c2", 1, |o| o.p99_us),
         ];
         let value = |index: usize, figure: Figure, slot: usize| {
             let of_all = Self::all(filled, slot).filter_map(|sample| sample.operations.get(index).copied());

@@ -1,9 +1,10 @@
 //! The ring as a drawing: 256 partitions around a circle, one band for each of the first three owners, and outside of them
-//! what needs a look. Every machine has a pattern as well as a colour.
+//! what needs a look. Every machine has a plain colour, and one that is down is hatched.
 //!
 //! A machine's arcs in one band are one circle with dashes: its length is declared as 256, so a dash of one is a partition.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use ringfort_base::id::NodeId;
@@ -12,8 +13,8 @@ use ringfort_node::cluster::ring::{PartitionView, RingView};
 
 /// Owners that are drawn, the first one outside.
 const BANDS: [(&str, &str); 3] = [("First owner", "88"), ("Second owner", "76"), ("Third owner", "64")];
-/// Colours there are in the style sheet, and patterns in the page.
-const STYLES: usize = 6;
+/// In the style sheet: those of Okabe and Ito, which people with any common colour blindness tell apart.
+const COLOURS: usize = 7;
 
 /// Arcs of one look in one band.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,59 +22,24 @@ pub struct Arc {
     pub radius: &'static str,
     /// Its colour, as a class.
     pub class: String,
-    /// Its pattern; empty for none.
-    pub pattern: String,
+
     pub dashes: String,
 }
 
 /// How a machine is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Look {
-    /// Of [`STYLES`] colours.
-    pub colour: usize,
-    /// Of [`STYLES`] patterns.
-    pub pattern: usize,
+pub enum Look {
+    Up { colour: usize },
+    Down,
 }
 
 impl Look {
-    /// The first 36 machines look different, each of the first six in colour and in pattern.
-    #[must_use]
-    pub fn of(index: usize) -> Self {
-        Self { colour: index % STYLES, pattern: (index + index / STYLES) % STYLES }
-    }
-
-    /// The pattern's name in the page.
-    #[must_use]
-    pub fn name(self) -> String {
-        format!("l{}{}", self.colour, self.pattern)
-    }
-
-    /// The colour's class in the style sheet.
+    /// Its class in the style sheet.
     #[must_use]
     pub fn class(self) -> String {
-        format!("c{}", self.colour + 1)
-    }
-
-    /// What is drawn in full in a cell of 4 by 4: all of it, half of it, dots, a thin line, a grid, thick lines.
-    #[must_use]
-    pub fn marks(self) -> &'static str {
-        match self.pattern {
-            0 => "M0 0h4v4H0z",
-            1 => "M0 0h1.8v4H0z",
-            2 => "M.7 2a1.3 1.3 0 1 0 2.600 0 1.3 1.3 0 1 0-2.600 0z",
-            3 => "M0 0h.9v4H0z",
-            4 => "M0 0h1v4H0zM0 0h4v1H0z",
-            _ => "M0 0h4v2.2H0z",
-        }
-    }
-
-    /// By how much the cells are turned.
-    #[must_use]
-    pub fn degrees(self) -> &'static str {
-        match self.pattern {
-            1 | 4 => "45",
-            3 => "-45",
-            _ => "0",
+        match self {
+            Self::Up { colour } => format!("m{}", colour + 1),
+            Self::Down => "down".to_owned(),
         }
     }
 }
@@ -91,7 +57,6 @@ pub struct Wedge {
 /// The drawing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drawing {
-    pub looks: Vec<Look>,
     pub arcs: Vec<Arc>,
     /// What needs a look, outside.
     pub marks: Vec<Arc>,
@@ -100,14 +65,20 @@ pub struct Drawing {
 
 /// The look of every machine that takes part, in order.
 #[must_use]
-pub fn looks(ring: &RingView) -> BTreeMap<NodeId, Look> {
-    ring.nodes.iter().enumerate().map(|(index, share)| (share.id, Look::of(index))).collect()
+pub fn looks(ring: &RingView, live: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Look> {
+    let look =
+        |index: usize, id: &NodeId| if live.contains(id) { Look::Up { colour: index % COLOURS } } else { Look::Down };
+    ring.nodes.iter().enumerate().map(|(index, share)| (share.id, look(index, &share.id))).collect()
 }
 
 /// Draws a layout; where a machine is chosen, the others are pale.
 #[must_use]
-pub fn draw(ring: &RingView, names: &BTreeMap<NodeId, String>, chosen: Option<NodeId>) -> Drawing {
-    let looks = looks(ring);
+pub fn draw(
+    ring: &RingView,
+    looks: &BTreeMap<NodeId, Look>,
+    names: &BTreeMap<NodeId, String>,
+    chosen: Option<NodeId>,
+) -> Drawing {
     let mut arcs = Vec::new();
     for (band, (_, radius)) in BANDS.iter().enumerate() {
         let mut of_look = BTreeMap::<(&str, Look), Vec<usize>>::new();
@@ -126,14 +97,11 @@ pub fn draw(ring: &RingView, names: &BTreeMap<NodeId, String>, chosen: Option<No
         arcs.extend(of_look.into_iter().map(|((shade, look), at)| Arc {
             radius,
             class: format!("{}{shade}", look.class()),
-            pattern: look.name(),
+
             dashes: dashes(&at),
         }));
     }
-    let mut used: Vec<_> = looks.into_values().collect();
-    used.sort_unstable();
-    used.dedup();
-    Drawing { looks: used, arcs, marks: marks(ring), wedges: wedges(ring, names) }
+    Drawing { arcs, marks: marks(ring), wedges: wedges(ring, names) }
 }
 
 /// Those who own it, then those who come.
@@ -147,12 +115,7 @@ fn marks(ring: &RingView) -> Vec<Arc> {
     let mark = |class: &str, is: fn(&PartitionView) -> bool| {
         let all = ring.partitions.iter().enumerate().filter(|(_, partition)| is(partition));
         let at: Vec<usize> = all.map(|(at, _)| at).collect();
-        (!at.is_empty()).then(|| Arc {
-            radius: "97.5",
-            class: class.to_owned(),
-            pattern: String::new(),
-            dashes: dashes(&at),
-        })
+        (!at.is_empty()).then(|| Arc { radius: "97.5", class: class.to_owned(), dashes: dashes(&at) })
     };
     let moves = mark("moves", |partition| worst(partition) == "whole" && partition.next.is_some());
     let below = mark("below", |partition| worst(partition) == "below");
@@ -214,7 +177,7 @@ fn dashes(at: &[usize]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Look, dashes, degrees};
+    use super::{dashes, degrees};
 
     #[test]
     fn dashes_are_the_runs_and_go_around_once() {
@@ -230,13 +193,5 @@ mod tests {
     #[test]
     fn a_partition_begins_where_the_one_before_it_ends() {
         assert_eq!([degrees(0), degrees(1), degrees(64), degrees(255)], ["0", "1.406", "90", "358.593"]);
-    }
-
-    #[test]
-    fn machines_look_different_in_pattern_and_in_colour() {
-        let looks: std::collections::BTreeSet<_> = (0..36).map(Look::of).collect();
-        assert_eq!(looks.len(), 36);
-        let patterns: std::collections::BTreeSet<_> = (0..6).map(|index| Look::of(index).pattern).collect();
-        assert_eq!(patterns.len(), 6);
     }
 }

@@ -1,8 +1,11 @@
-//! `/settings/backups`: a backup now, those that this node made by itself, and the way back.
+//! `/settings/backups`: automatic backups of all machines, a backup now, and the restore.
 
 use askama::Template;
 use axum::extract::{Request, State};
+use axum::http::Uri;
+use ringfort_node::kv::backup::view::MachineBackups;
 
+use super::shared::{Forms, Outcome};
 use crate::data::upload::without_flags;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
@@ -11,27 +14,43 @@ use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::kv::backup::BackupFile;
 use ringfort_node::kv::backup::restore::{RestoreOptions, RestoreReport};
+
+pub const PATH: &str = "/settings/backups";
 
 #[derive(Template)]
 #[template(path = "settings/backups.html")]
-struct Backups {
+pub(super) struct Backups {
     page: Page,
-    /// None: this node makes none by itself.
-    kept: Option<Vec<BackupFile>>,
+    forms: Forms,
+    machines: Vec<MachineBackups>,
     restored: Option<RestoreReport>,
     wrong: String,
 }
 
-async fn draw(node: &Node, visit: &Visit) -> Result<Backups, Problem> {
-    let page = Page::new(node, visit, Section::Settings, "Backups");
-    Ok(Backups { page, kept: node.backups().list().await?, restored: None, wrong: String::new() })
+impl Backups {
+    pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
+        // The forms name the machines that do not answer.
+        let (machines, _) = node.backups().of_all_machines().await;
+        Self {
+            page: Page::new(node, visit, Section::Settings, "Backups"),
+            forms,
+            machines,
+            restored: None,
+            wrong: String::new(),
+        }
+    }
+
+    /// A machine hands out only its own files. The browser is signed in only where it is now.
+    fn link(&self, machine: &MachineBackups, file: &str) -> Option<String> {
+        (machine.machine == self.page.node).then(|| format!("/v1/backups/{file}"))
+    }
 }
 
 /// `GET /settings/backups`.
-pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
-    page::render(&draw(&node, &visit).await?)
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let forms = Forms::of(&node, &visit, PATH, Outcome::of(&uri)?).await;
+    page::render(&Backups::of(&node, &visit, forms).await)
 }
 
 /// `POST /settings/backups/restore`.
@@ -45,7 +64,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
         Ok(restore) => restore.finish().await,
         Err(error) => Err(error),
     };
-    let page = draw(&node, &visit).await?;
+    let page = Backups::of(&node, &visit, Forms::of(&node, &visit, PATH, Outcome::default()).await).await;
     match restored {
         Ok(report) => page::render(&Backups { restored: Some(report), ..page }),
         Err(error) => {

@@ -1,4 +1,4 @@
-//! `/settings/certificates` and `/settings/configuration`: what this node runs by.
+//! `/settings/configuration`: the configuration in force on this machine.
 
 use std::sync::Arc;
 
@@ -8,29 +8,12 @@ use axum::http::Uri;
 
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
-use ringfort_base::time;
 use ringfort_node::Node;
-use ringfort_node::access::certificate::{Authority, CertificateView};
 use ringfort_node::settings::Settings;
 use ringfort_proto::access::scope::Need;
 
 /// Has the configuration read anew.
 pub const RELOAD: &str = "/settings/configuration/reload";
-
-#[derive(Template)]
-#[template(path = "settings/certificates.html")]
-struct Certificates<'n> {
-    page: Page,
-    authority: &'n Authority,
-    certificate: Option<Shown>,
-}
-
-struct Shown {
-    view: CertificateView,
-    from: String,
-    until: String,
-    warning: Option<String>,
-}
 
 #[derive(Template)]
 #[template(path = "settings/configuration.html")]
@@ -40,20 +23,6 @@ struct Configuration {
     may_reload: bool,
     done: &'static str,
     wrong: String,
-}
-
-/// `GET /settings/certificates`.
-pub async fn certificates(State(node): State<Node>, visit: Visit) -> Answer {
-    let page = Page::new(&node, &visit, Section::Settings, "Certificates");
-    let shown = |view: CertificateView| Shown {
-        from: time::rfc3339(view.not_before_ms),
-        until: time::rfc3339(view.not_after_ms),
-        warning: view.warning(time::wall_ms()),
-        view,
-    };
-    let certificate = node.settings().certificate.clone().map(shown);
-    let certificates = Certificates { page, authority: node.authority(), certificate };
-    std::future::ready(page::render(&certificates)).await
 }
 
 fn configuration_page(node: &Node, visit: &Visit) -> Configuration {

@@ -2,6 +2,8 @@
 //! issues the node's own for all its names and addresses, and again before expiry or when those change. A certificate
 //! is served only if it parses, matches its key and is valid now.
 
+pub mod uploaded;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -36,6 +38,7 @@ const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 const OWN: &str = "own";
 /// Given by the customer.
 const FILE: &str = "file";
+const UPLOADED: &str = "uploaded";
 
 /// What the configuration says about certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -59,7 +62,7 @@ pub struct Files {
 /// A certificate for people.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertificateView {
-    /// `own`, issued by the cluster's authority, or `file`, the customer's.
+    /// `own`, issued by the cluster's authority; or the customer's, as `file` or `uploaded`.
     pub origin: &'static str,
     /// Names and addresses it is made out for.
     pub names: Vec<String>,
@@ -246,7 +249,7 @@ pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
 pub fn customers_of_any_date(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
-    parse(&certificate, &key, FILE).map_err(|unfit| {
+    parse(&certificate, &key, if uploaded::is_it(files) { UPLOADED } else { FILE }).map_err(|unfit| {
         let (path, reason) = match unfit {
             InvalidFile::Certificate(reason) => (&files.certificate, reason),
             InvalidFile::Key(reason) => (&files.key, reason),
@@ -307,11 +310,15 @@ impl CertificateView {
         if self.is_own() || left >= CERTIFICATE_WARN {
             return None;
         }
-        let (until, to_do) = (time::rfc3339(self.not_after_ms), "replace the files and run `ringfort config reload`");
+        let (which, to_do) = match self.origin {
+            UPLOADED => ("uploaded certificate", "upload a new one under Settings, Certificates"),
+            _ => ("certificate in tls_cert", "replace the files and run `ringfort config reload`"),
+        };
+        let until = time::rfc3339(self.not_after_ms);
         Some(if left.is_zero() {
-            format!("The certificate in tls_cert ended at {until}, and devices that check it do not connect; {to_do}")
+            format!("The {which} ended at {until}, and devices that check it do not connect; {to_do}")
         } else {
-            format!("The certificate in tls_cert is valid until {until} only; {to_do}")
+            format!("The {which} is valid until {until} only; {to_do}")
         })
     }
 }

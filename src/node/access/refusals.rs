@@ -1,13 +1,19 @@
 //! Logs refused callers, a few a minute plus a count of the rest, so that they cannot fill the disk. It also counts
-//! refused tokens and other rejected requests of devices. Many of those raise an alarm.
+//! refused requests: their share of the last minute, and each group of them in a [`table`]. Both can raise an alarm.
+
+pub mod table;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use ringfort_proto::diagnostics::refusals::{Group, Table, TokenState};
 
 use crate::Node;
+use crate::cluster::handle::Cluster;
+use crate::control::Control;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
@@ -22,8 +28,10 @@ const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
 pub struct Lines(Mutex<RecentRefusals>);
 
 /// Of each kind, so that a flood of one does not hide the other.
-#[derive(Default)]
 pub struct Refusals {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    table: Mutex<Table>,
     /// Tokens and sessions that are not known.
     pub unknown: Lines,
     /// Callers who are known and may not.
@@ -35,6 +43,11 @@ pub struct Refusals {
 }
 
 impl Refusals {
+    pub(crate) fn new(control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
+        let (table, unknown, not_enough, misdirected, tokens, rejections) = Default::default();
+        Self { control, cluster, table, unknown, not_enough, misdirected, tokens, rejections }
+    }
+
     /// A token did not open what somebody there asked for.
     pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
@@ -84,6 +97,10 @@ impl Lines {
 impl Node {
     /// Counts that whoever asked was turned away.
     pub fn note_rejection(&self, rejection: Rejection<'_>) {
+        if !rejection.counted {
+            let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
+            self.refusals().count_group(&group, rejection.from);
+        }
         self.refusals().note(rejection, self.telemetry().of_values());
     }
 

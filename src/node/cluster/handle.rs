@@ -45,7 +45,7 @@ const SILENCE_REMEMBERED: Duration = Duration::from_secs(1);
 pub struct Cluster {
     pub(crate) who: Who,
     pub(crate) started: Instant,
-    control: Arc<Control>,
+    pub(super) control: Arc<Control>,
     stopping: Stopping,
     pub(crate) wire: OnceLock<Arc<dyn Wire>>,
     /// Requests carry a stamp of the log, so that the logs of all nodes merge in causal order.

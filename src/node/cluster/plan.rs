@@ -332,7 +332,10 @@ impl Node {
     }
 
     /// A node by its number, or by its name as long as it is in.
-    pub(crate) fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
         let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
         let by_name = || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == which));

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::Node;
+use crate::access::refusals::table::RefusalView;
 use crate::cluster::durability::LossView;
 use crate::cluster::survival::is_synced;
 use crate::cluster::view::now_ms;
@@ -35,6 +36,7 @@ mod access;
 mod alike;
 mod config;
 mod gossiped;
+mod groups;
 mod links;
 mod members;
 mod process;
@@ -184,8 +186,10 @@ impl Node {
         found.extend(self.file_taken());
         found.extend(self.findings_of_the_store());
         found.extend(self.findings_of_the_process());
-        found.extend(self.access_refused());
-        found.extend(self.many_rejected());
+        let (of_tokens, others): (Vec<_>, Vec<_>) =
+            self.refusals().failing().into_iter().partition(RefusalView::is_of_token);
+        found.extend(self.access_refused(&of_tokens));
+        found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
         found.extend(self.registers().finding(self.me()));
@@ -196,6 +200,7 @@ impl Node {
             finding.cause = format!("{called}: {}", finding.cause);
         }
         found.extend(self.findings_of_the_cluster());
+        found.extend(self.tasks().findings());
         found.extend(self.sources().finding());
         found.extend(self.site().findings());
         found.extend(self.sinks().findings());

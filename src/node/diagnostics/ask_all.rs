@@ -1,19 +1,14 @@
 //! Any node answers for all: it asks every other one at once, and names those who did not answer.
 
-use std::time::Duration;
-
 use futures_util::future;
+use ringfort_proto::diagnostics::diagnosis::Question;
 
 use crate::Node;
-use crate::cluster::view::{Lane, NotAnswered};
+use crate::cluster::questions::{ASK_WITHIN, answer};
+use crate::settings::trial;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-
-/// How long all nodes together may take to say what they know of what went wrong: as `WHERE_BUDGET`.
-const DIAGNOSIS_BUDGET: Duration = Duration::from_millis(1500);
 
 /// What one node said, or why it said nothing.
 pub struct NodeReply {
@@ -23,7 +18,7 @@ pub struct NodeReply {
 }
 
 impl Node {
-    /// Asks all nodes of the cluster, this one too; in order of their numbers, within [`DIAGNOSIS_BUDGET`].
+    /// Asks all nodes of the cluster, this one too; in order of their numbers, within [`ASK_WITHIN`].
     pub(crate) async fn ask_all(&self, request: &DiagnosisRequest) -> Vec<NodeReply> {
         let state = self.state();
         let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
@@ -44,17 +39,7 @@ impl Node {
         if node == self.who().node {
             return Ok(self.find(node, request.clone()).await);
         }
-        let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(DIAGNOSIS_BUDGET));
-        let request = Request::Diagnosis(Box::new(request.clone()));
-        let stamp = self.cluster().stamp();
-        let body = RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request }.encode();
-        let asking = self.cluster().ask(node, Lane::Bulk, body, DIAGNOSIS_BUDGET);
-        match tokio::time::timeout(DIAGNOSIS_BUDGET, asking).await.unwrap_or(Err(NotAnswered::Silent)) {
-            Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
-            Ok(_) => Err("its answer is not understood"),
-            Err(NotAnswered::NotSent) => Err("there is no connection to it"),
-            Err(NotAnswered::Silent) => Err("it did not answer in time"),
-        }
+        self.cluster().diagnose(node, request, ASK_WITHIN).await
     }
 
     /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
@@ -75,6 +60,18 @@ impl Node {
             DiagnosisRequest::Boxes => self.answer_boxes().await,
             DiagnosisRequest::ReleasePiece { release, offset } => self.release_piece(release, offset).await,
             DiagnosisRequest::Timeline { of, since_ms, until_ms } => self.answer_timeline(of, since_ms, until_ms).await,
+            DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(question)).await,
+        }
+    }
+
+    async fn answer_question(&self, question: Question) -> DiagnosisResponse {
+        match question {
+            Question::Refusals => answer(&self.refusals().rows_here()),
+            Question::Availability => answer(&self.availability().record()),
+            Question::Backups => answer(&self.backups().of_this_machine().await),
+            Question::Locks => answer(&self.configuration().locks()),
+            Question::Test(group) => answer(&trial::here(self, &group).await),
+            Question::Restart => self.restarts().here().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&())),
         }
     }
 }

@@ -12,6 +12,7 @@ use axum::body::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, future};
 use parking_lot::Mutex;
+use ringfort_config::vendor_key::VendorKey;
 use serde::Serialize;
 use serde_json::{Value, json};
 use zip::write::SimpleFileOptions;
@@ -35,7 +36,6 @@ use ringfort_base::{release, time};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::State;
 
-pub mod age;
 mod documents;
 mod fields;
 mod findings;
@@ -43,6 +43,7 @@ pub mod history;
 mod manifest;
 mod names;
 mod report;
+pub mod sealed;
 mod secrets;
 
 /// How long one part of a diagnostics bundle may take: a machine that hangs must not keep the others' news back.
@@ -202,11 +203,12 @@ impl Node {
         let parts = self.bundle_parts(options).await;
         let state = self.state();
         let names = if options.hide_names { Names::hidden(&state) } else { Names::Shown };
-        let password = self.mail_options().ok().and_then(|mail| mail.password().ok().flatten());
+        let password = self.settings().mail.as_ref().and_then(|mail| mail.password().ok().flatten());
         let secrets = Secrets::of(&self.0.data_dir, &state, password.as_deref());
         let me = self.who().name.clone();
-        let vendor = self.0.support.key;
-        let packing = move || pack(parts, names, &secrets, options, &me, vendor).map_err(NodeError::Unsuitable);
+        let vendor = self.settings().support.key.clone();
+        let packing =
+            move || pack(parts, names, &secrets, options, &me, vendor.as_ref()).map_err(NodeError::Unsuitable);
         let packed = worker::block("packing a bundle", packing).await?;
         let bundle = Arc::new(Bundle { maker: Some(caller.clone()), ..packed });
         self.0.bundles.keep(&bundle);
@@ -219,7 +221,7 @@ impl Node {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
-        let parts: [(&'static str, &'static str, Collector<'_>); 16] = [
+        let parts: [(&'static str, &'static str, Collector<'_>); 19] = [
             ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
             ("status", HERE, async { value(self.status()) }.boxed()),
             ("members", HERE, async { value(json!({ "members": self.members() })) }.boxed()),
@@ -233,6 +235,9 @@ impl Node {
             ("ring", HERE, async { value(self.ring()) }.boxed()),
             ("copies", HERE, async { value(self.convergence()) }.boxed()),
             ("update", HERE, async { value(self.update_view()) }.boxed()),
+            ("refused", ALL, async { value(self.refusals().view().await) }.boxed()),
+            ("availability", ALL, async { value(self.availability().view().await) }.boxed()),
+            ("tasks", HERE, async { Ok(self.tasks().for_bundle().await) }.boxed()),
             ("sources", HERE, async { Ok(self.sources().for_bundle()) }.boxed()),
             ("sinks", HERE, async { Ok(self.sinks().for_bundle().await) }.boxed()),
             ("indexes", HERE, async { Ok(self.indexes().for_bundle()) }.boxed()),
@@ -317,7 +322,7 @@ pub(super) fn pack_files(
     data: &Path,
     options: BundleOptions,
     me: &str,
-    vendor: Option<[u8; 32]>,
+    vendor: Option<&VendorKey>,
 ) -> Result<Bundle, String> {
     let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
     pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), options, me, vendor)
@@ -330,7 +335,7 @@ fn pack(
     secrets: &Secrets,
     options: BundleOptions,
     me: &str,
-    vendor: Option<[u8; 32]>,
+    vendor: Option<&VendorKey>,
 ) -> Result<Bundle, String> {
     let (fields, now_ms) = (Fields::declared(), time::wall_ms());
     let mut documents = BTreeMap::new();
@@ -361,8 +366,7 @@ fn pack(
         }
         let id = format!("{}-{now_ms}", me.replace(' ', "-"));
         let zip = Bytes::from(zip);
-        let sealed = vendor.map(|key| age::encrypt(&key, &zip)).transpose();
-        let sealed = sealed.map_err(|_failed| "the bundle could not be encrypted".to_owned())?;
+        let sealed = vendor.map(|key| sealed::encrypt(key, &zip)).transpose()?;
         let (encrypted, bytes) = (sealed.is_some(), sealed.map_or_else(|| zip.clone(), Bytes::from));
         let (made, names) = (time::rfc3339(now_ms), names.table());
         let view = BundleView { id, made, bytes: bytes.len(), encrypted, files: listed, names: BTreeMap::new() };

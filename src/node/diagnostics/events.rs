@@ -139,7 +139,7 @@ impl Node {
         let state = self.state();
         let chain = state.audit_chain(Chain::All);
         let entries = chain.after(*seen).map(|(_, entry)| entry);
-        let told = entries.filter(|entry| timeline::is_told(&entry.what));
+        let told = entries.filter(|entry| timeline::orders::is_told(&entry.what));
         let events = told.map(|entry| Event::ordered(entry.seq, &entry.by.name, &entry.what)).collect();
         *seen = chain.head().seq;
         events

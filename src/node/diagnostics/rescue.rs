@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use ringfort_config::vendor_key::VendorKey;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::diagnostics::bundle::Bundle;
@@ -58,7 +59,7 @@ pub struct RescueOptions {
     /// What the supervisor says.
     pub told: RescueHandover,
     /// Files for support are encrypted to it.
-    pub vendor_key: Option<[u8; 32]>,
+    pub vendor_key: Option<VendorKey>,
 }
 
 /// The state of a rescue console. Cheap to clone.
@@ -76,7 +77,7 @@ struct Inner {
     examining: Mutex<Examining>,
     looks: Arc<Semaphore>,
     again: Notify,
-    vendor_key: Option<[u8; 32]>,
+    vendor_key: Option<VendorKey>,
     /// The last that was made.
     bundle: Mutex<Option<Arc<Bundle>>>,
 }

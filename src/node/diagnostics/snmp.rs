@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use agentx::encodings::{ID, OctetString, SearchRange, Value, VarBind, VarBindList};
@@ -26,7 +26,9 @@ const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 /// Letters of a text, as a DisplayString has them.
 const TEXT_BYTES_MAX: usize = 255;
 const TICK: Duration = Duration::from_secs(2);
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY: Duration = Duration::from_secs(5);
+/// The names of the figures, for a manager.
+pub const MIB: &str = include_str!("../../../installer/RINGFORT-MIB.txt");
 
 type Name = Vec<u32>;
 type Tree = BTreeMap<Name, Value>;
@@ -95,26 +97,31 @@ fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
 impl Node {
     /// Answers the machine's `snmpd`, and tells it of alarms, until the node stops.
     pub async fn keep_snmp(self) {
-        let Some(master) = self.0.snmp.clone() else { return self.drained().await };
-        let mut told = self.alarm_keys();
+        // Empty, so that the alarms of the start are traps too.
+        let (mut settings, mut told) = (self.configuration().watch(), BTreeSet::new());
         while !self.is_draining() {
-            let ended = tokio::select! {
-                ended = self.talk_snmp(&master, &mut told) => ended,
-                () = self.drained() => return,
+            let master = settings.borrow_and_update().snmp.clone();
+            *self.0.snmp_failure.lock() = None;
+            let talk = async {
+                let Some(master) = &master else { return std::future::pending().await };
+                loop {
+                    let why = self.talk_snmp(master, &mut told).await.err().map(|error| explained(master, &error));
+                    if std::mem::replace(&mut *self.0.snmp_failure.lock(), why.clone()) != why {
+                        tracing::warn!(why, "snmpd is not reached");
+                    }
+                    tokio::time::sleep(RETRY).await;
+                }
             };
-            let why = ended.err().map_or_else(String::new, |error| error.to_string());
-            tracing::warn!(why, master = %master.display(), "snmpd is not reached; see `agentXSocket` in its configuration");
             tokio::select! {
-                () = self.drained() => {}
-                () = tokio::time::sleep(RETRY) => {}
+              () = talk => {}
+              _other = async { settings.wait_for(|settings| settings.snmp != master).await.is_ok() } => {}
+              () = self.drained() => {}
             }
         }
     }
 
     async fn talk_snmp(&self, master: &Path, told: &mut BTreeSet<Key>) -> io::Result<()> {
-        let mut stream = UnixStream::connect(master).await?;
-        stream.write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?).await?;
-        let session = Response::from_bytes(&read(&mut stream).await?)?.header.session_id;
+        let (mut stream, session) = open(master).await?;
         let mut register = Register::new(id(&ROOT)?);
         register.header.session_id = session;
         stream.write_all(&register.to_bytes()?).await?;
@@ -122,6 +129,7 @@ impl Node {
         if registered.res_error != ResError::NoAgentXError {
             return Err(io::Error::other(format!("it refuses: {:?}", registered.res_error)));
         }
+        *self.0.snmp_failure.lock() = None;
         tracing::info!("snmpd has the figures of this cluster");
         let mut tick = tokio::time::interval(TICK);
         let (reader, mut writer) = stream.into_split();
@@ -137,18 +145,14 @@ impl Node {
                     reading = Box::pin(read_on(reader));
                 }
                 _at = tick.tick() => {
-                    let now = self.alarm_keys();
-                    for alarm in self.alarms().iter().filter(|alarm| !told.contains(&alarm.key())) {
-                        writer.write_all(&trap(alarm, session)?).await?;
+                    let alarms = self.alarms();
+                    for (row, alarm) in (1..).zip(&alarms).filter(|(_, alarm)| !told.contains(&alarm.key())) {
+                        writer.write_all(&trap(alarm, row, session)?).await?;
                     }
-                    *told = now;
+                    *told = alarms.iter().map(Alarm::key).collect();
                 }
             }
         }
-    }
-
-    fn alarm_keys(&self) -> BTreeSet<Key> {
-        self.alarms().iter().map(Alarm::key).collect()
     }
 
     /// None for what needs no answer.
@@ -204,9 +208,34 @@ impl Node {
     }
 }
 
-fn trap(alarm: &Alarm, session: u32) -> io::Result<Vec<u8>> {
+async fn open(master: &Path) -> io::Result<(UnixStream, u32)> {
+    let mut stream = UnixStream::connect(master).await?;
+    stream.write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?).await?;
+    let session = Response::from_bytes(&read(&mut stream).await?)?.header.session_id;
+    Ok((stream, session))
+}
+
+pub(crate) async fn try_master(master: &Path) -> Result<String, String> {
+    open(master).await.map(|_| "snmpd answers".to_owned()).map_err(|error| explained(master, &error))
+}
+
+fn explained(master: &Path, error: &io::Error) -> String {
+    let advice = [
+        (
+            io::ErrorKind::PermissionDenied,
+            "; set `agentXPerms` in snmpd.conf, and give the socket's directory the mode 0755",
+        ),
+        (io::ErrorKind::NotFound, "; snmpd.conf needs `master agentx`, and snmpd must run"),
+        (io::ErrorKind::ConnectionRefused, "; start snmpd"),
+    ];
+    let advice = advice.into_iter().find(|(kind, _)| *kind == error.kind()).map_or("", |(_, advice)| advice);
+    format!("{}: {error}{advice}", master.display())
+}
+
+/// `row` is the alarm's row in the table of alarms.
+fn trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
     let column = |column: u32, value| {
-        Ok::<_, io::Error>(VarBind { name: id(&[&ROOT[..], &[9, 1, column, 0]].concat())?, data: value })
+        Ok::<_, io::Error>(VarBind { name: id(&[&ROOT[..], &[9, 1, column, row]].concat())?, data: value })
     };
     let vb = vec![
         VarBind { name: id(&TRAP_OID)?, data: Value::ObjectIdentifier(id(&TRAP)?) },
@@ -235,9 +264,6 @@ async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     stream.read_exact(message.get_mut(HEAD_BYTES..).unwrap_or_default()).await?;
     Ok(message)
 }
-
-/// Where the master agent listens; none: nobody is told.
-pub type Master = Option<PathBuf>;
 
 #[cfg(test)]
 mod tests {

@@ -231,6 +231,7 @@ impl Node {
         gauges.extend(self.registers().gauges());
         gauges.extend(self.indexes().gauges());
         gauges.extend(self.keys().strong().gauges());
-        self.0.telemetry.prometheus(&gauges)
+        gauges.extend([self.tasks().gauge(), self.availability().gauge()]);
+        self.0.telemetry.prometheus(&gauges) + &self.refusals().prometheus()
     }
 }

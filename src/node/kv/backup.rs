@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 use parking_lot::Mutex;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::schemas::Schema;
+use serde::Deserialize;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
@@ -22,6 +23,7 @@ use crate::kv::admission::Permits;
 use crate::kv::backup::claim::Attempts;
 use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
 use crate::kv::export::{Lines, Pieces};
+use crate::settings::{Configuration, shared};
 use crate::sinks::{SinkService, saved};
 use crate::stopping::Stopping;
 use crate::tasks::TaskService;
@@ -31,7 +33,6 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::State;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
-use ringfort_proto::kv::backup::Schedule;
 use ringfort_proto::register::refused_bucket;
 
 mod claim;
@@ -39,6 +40,7 @@ mod files;
 pub mod format;
 pub mod keeper;
 pub mod restore;
+pub mod view;
 
 const DOING: &str = "writing a backup";
 
@@ -56,8 +58,9 @@ pub struct Backups {
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
     stopping: Stopping,
-    /// None: only on request.
-    schedule: Option<Schedule>,
+    configuration: Arc<Configuration>,
+    /// When the schedule in force began, by the steady clock.
+    scheduled_ms: AtomicU64,
     /// Why the last scheduled one was not made.
     failed: Mutex<Option<String>>,
     /// When this node last owed no backup, by the steady clock.
@@ -66,7 +69,7 @@ pub struct Backups {
 }
 
 /// A file with a backup on the disk of this node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupFile {
     pub name: String,
     pub bytes: u64,
@@ -84,7 +87,7 @@ fn refused(what: impl std::fmt::Display) -> NodeError {
 impl Backups {
     #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
     pub(crate) fn new(
-        schedule: Option<Schedule>,
+        configuration: Arc<Configuration>,
         control: Arc<Control>,
         cluster: Arc<Cluster>,
         keys: Keys,
@@ -106,7 +109,8 @@ impl Backups {
             disk,
             permits,
             stopping,
-            schedule,
+            configuration,
+            scheduled_ms: AtomicU64::new(time::steady_ms().0),
             failed,
             good_ms,
             attempts,
@@ -144,6 +148,7 @@ impl Backups {
             tokens: state.tokens.values().cloned().collect(),
             layout_commit: state.layout_commit,
             sinks: saved::documents(&state),
+            settings: shared::for_backup(&state),
             tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
             sources: state
                 .sources()

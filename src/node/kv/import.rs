@@ -387,8 +387,8 @@ impl Survey {
             (Some((line, key)), Some((first, others))) if shape.key.is_none() => {
                 let others = others.join(", ");
                 Err(NodeError::Unsuitable(format!(
-                    "the first column, `{first}`, is not unique: line {line} has `{key}` once more; nothing was stored; say which \
-                     column is the key (`--key`): {others}; of rows with one key the last one counts"
+                    "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. Choose the column \
+                     with the keys (`--key`): {others}. If you choose `{first}`, the last row of each key is stored"
                 )))
             }
             _ => Ok(()),

@@ -2,6 +2,7 @@
 
 use super::{NodeOpenError, NodeOptions};
 use crate::access::certificate::Authority;
+use crate::access::certificate::uploaded::Uploads;
 use crate::access::departure;
 use crate::access::refusals::Refusals;
 use crate::access::session::SignIns;
@@ -9,10 +10,13 @@ use crate::cache::Cache;
 use crate::cluster::clock::WallClock;
 use crate::cluster::durability::DurabilityState;
 use crate::cluster::handle::Cluster;
+use crate::cluster::restart::Restarts;
 use crate::control::Control;
+use crate::diagnostics::availability::Availability;
+use crate::diagnostics::blackbox;
 use crate::diagnostics::crashes::last_words::Ends;
 use crate::diagnostics::inside::InsideCache;
-use crate::diagnostics::mail::Mail;
+use crate::diagnostics::mail::outbox::Outbox;
 use crate::diagnostics::telemetry::Telemetry;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
@@ -24,6 +28,7 @@ use crate::kv::backup::Backups;
 use crate::kv::import::Imports;
 use crate::presence::Presence;
 use crate::register::Registers;
+use crate::settings::Configuration;
 use crate::sinks::SinkService;
 use crate::site::SiteService;
 use crate::sources::Sources;
@@ -64,19 +69,21 @@ pub(super) fn assemble(
     let Stored { store, group, marks, durability, clock, context_secret } = stored;
     let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
     let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
-    let (store, stopping, settings) = (Arc::new(store), Stopping::default(), watch::Sender::default());
+    let (store, stopping, updates) = (Arc::new(store), Stopping::default(), Updates::default());
     let permits = Arc::new(Permits::new());
     let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
     let sight = watch::Sender::default();
     let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
     let cluster =
         Arc::new(Cluster::new(who, control.clone(), stopping.clone(), marks, durability, sight).map_err(no_entropy)?);
+    let configuration =
+        Arc::new(Configuration::new(options.config, options.data.clone(), control.clone(), cluster.clone()));
     let keys =
         Keys::new(store.clone(), control.clone(), cluster.clone(), disk.clone(), permits.clone(), context_secret);
     let keys = keys.map_err(no_entropy)?;
     let imports = Imports::new(control.clone(), keys.clone(), disk.clone(), permits.clone());
-    let sources = Arc::new(Sources::new(imports.clone(), cluster.clone(), settings.subscribe()));
-    let (data, changes) = (options.data.clone(), settings.subscribe());
+    let sources = Arc::new(Sources::new(imports.clone(), cluster.clone(), configuration.watch()));
+    let (data, changes) = (options.data.clone(), configuration.watch());
     let tasks = Arc::new(TaskService::open(
         data,
         control.clone(),
@@ -100,11 +107,11 @@ pub(super) fn assemble(
         keys.clone(),
         store.clone(),
         disk.clone(),
-        settings.subscribe(),
+        configuration.watch(),
         stopping.clone(),
     ));
     let backups = Arc::new(Backups::new(
-        options.backups,
+        configuration.clone(),
         control.clone(),
         cluster.clone(),
         keys.clone(),
@@ -116,6 +123,18 @@ pub(super) fn assemble(
         stopping.clone(),
     ));
     Ok(Node(Arc::new(Inner {
+        availability: Arc::new(Availability::open(
+            &options.data.join(blackbox::DIR),
+            control.clone(),
+            cluster.clone(),
+            disk.clone(),
+            sinks.clone(),
+            stopping.clone(),
+        )),
+        restarts: Restarts::new(control.clone(), cluster.clone(), configuration.clone(), updates.switches.clone()),
+        uploads: Uploads::new(&options.data, control.clone(), cluster.clone(), configuration.clone()),
+        refusals: Refusals::new(control.clone(), cluster.clone()),
+        outbox: Outbox::new(&options.data, stopping.clone()),
         site: Arc::new(SiteService::new(
             control.clone(),
             cluster.clone(),
@@ -124,7 +143,7 @@ pub(super) fn assemble(
             store.clone(),
             disk.clone(),
             permits.clone(),
-            settings.subscribe(),
+            configuration.watch(),
             stopping.clone(),
         )),
         indexes: Arc::new(Indexes::new(control.clone(), cluster.clone(), keys.clone(), store.clone(), permits.clone())),
@@ -155,7 +174,7 @@ pub(super) fn assemble(
         backups,
         stopping,
         clock,
-        settings,
+        configuration,
         upkeep: Upkeep::default(),
         telemetry: Telemetry::default(),
         series: Mutex::default(),
@@ -165,17 +184,14 @@ pub(super) fn assemble(
         sign_ins: SignIns::new().map_err(NodeOpenError::SignIns)?,
         insides: InsideCache::default(),
         activity: Default::default(),
-        refusals: Refusals::default(),
+
         top_clients: Counted::default(),
         roots: Roots::note(&options.data),
         files: Mutex::default(),
         data_dir: options.data,
-        updates: Updates::new(options.updates),
+        updates,
         bundles: Default::default(),
-        support: options.support,
-        mail: Mail::new(options.mail),
-        snmp: options.snmp,
-        reloads: OnceLock::new(),
+        snmp_failure: Mutex::default(),
         ends: Ends::default(),
         boxes: Default::default(),
         last_minutes: Default::default(),

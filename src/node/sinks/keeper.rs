@@ -150,7 +150,7 @@ impl SinkService {
     }
 
     /// At the limit, only the logs with more than an even share refuse writes: one dead receiver must not stop all buckets.
-    pub(super) fn full_logs(&self) -> BTreeSet<BucketId> {
+    pub(crate) fn full_logs(&self) -> BTreeSet<BucketId> {
         let (max, bytes) = (self.bytes_max(), self.book().bytes().clone());
         let share = if bytes.values().sum::<u64>() < max { u64::MAX } else { max / bytes.len().max(1) as u64 };
         bytes.into_iter().filter(|(_, bytes)| *bytes >= share).map(|(log, _)| log).collect()

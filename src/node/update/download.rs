@@ -3,10 +3,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self_update::Release;
 use self_update::backends::manifest::parse_manifest;
 use tokio::runtime::Handle;
 use ureq::config::Config;
@@ -44,7 +44,7 @@ pub struct Vendor {
     pub url: String,
     pub proxy: Option<String>,
     /// Authorities that the server is checked by; those of the system where none are named.
-    pub authorities: Option<PathBuf>,
+    pub authorities: Option<String>,
 }
 
 impl Vendor {
@@ -58,18 +58,36 @@ impl Vendor {
         self.download(than, channel, to).map_err(failed)
     }
 
-    fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
-        let agent = self.agent()?;
-        let get = |url: &str| {
-            let response = agent.get(url).call().map_err(words)?;
-            let status = response.status();
-            if status.is_success() { Ok(response) } else { Err(format!("{url} answers {status}")) }
-        };
-        let mut response = get(&self.url)?;
+    /// Reads the list. Blocks.
+    pub(crate) fn try_list(&self) -> Result<String, String> {
+        let releases = self.agent().and_then(|agent| self.releases(&agent)).map_err(|why| redact::addresses(&why))?;
+        let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
+        Ok(newest.map_or_else(
+            || "the vendor's list has no release".to_owned(),
+            |it| format!("the vendor's newest release is {it}"),
+        ))
+    }
+
+    /// Uploads nothing, because a signed address may take only one file. Any answer shows that the way is open. Blocks.
+    pub(crate) fn try_upload(&self) -> Result<String, String> {
+        let answer = self.agent()?.head(&self.url).config().max_redirects(0).build().call();
+        let url = redact::addresses(&self.url);
+        answer
+            .map(|_| format!("it reaches {url}; nothing was uploaded"))
+            .map_err(|error| redact::addresses(&format!("{url}: {error}")))
+    }
+
+    fn releases(&self, agent: &Agent) -> Result<Vec<Release>, String> {
+        let mut response = get(agent, &self.url)?;
         // File names are relative to where the list was found in the end. A query may have slashes.
         let found_at = response.get_uri().to_string();
         let list = response.body_mut().with_config().limit(LIST_BYTES_MAX).read_to_string().map_err(words)?;
-        let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default()).map_err(words)?;
+        parse_manifest(&list, found_at.split('?').next().unwrap_or_default()).map_err(words)
+    }
+
+    fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
+        let agent = self.agent()?;
+        let releases = self.releases(&agent)?;
         let counts = |name: &str| {
             release::is_newer(name, than) && (channel == Channel::PreReleases || !release::is_pre_release(name))
         };
@@ -79,23 +97,25 @@ impl Vendor {
         };
         let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
         let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
-        let mut response = get(asset.download_url())?;
+        let mut response = get(&agent, asset.download_url())?;
         io::copy(&mut response.body_mut().with_config().limit(RELEASE_FILE_BYTES_MAX).reader(), to).map_err(words)?;
         Ok(Some(newest.version().to_owned()))
     }
 
-    /// Puts a file beside what is there, by this name. Blocks.
+    /// Uploads a file: to a signed address as it is given, else below the address by this name. Blocks.
     ///
     /// # Errors
     /// For people.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
-        // A signed address has its signature in the query, which stays at the end, and out of every message.
+        // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
         let (place, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
-        let target = format!("{}/{name}{query}", place.trim_end_matches('/'));
+        let is_exact = !query.is_empty() && !place.ends_with('/');
+        let target = if is_exact { self.url.clone() } else { format!("{}/{name}{query}", place.trim_end_matches('/')) };
         let url = redact::addresses(&target);
         let agent = self.agent().map_err(|error| format!("{url}: {error}; nothing was sent"))?;
         // What is sent to this host goes to no other one.
-        let request = agent.put(&target).config().max_redirects(0).build();
+        // Azure refuses a PUT without the header, and other servers ignore it.
+        let request = agent.put(&target).header("x-ms-blob-type", "BlockBlob").config().max_redirects(0).build();
         let answer = request.send(bytes).map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
         let status = answer.status();
         if status.is_success() { Ok(()) } else { Err(format!("{url} answers {status}: it was not taken")) }
@@ -123,6 +143,12 @@ impl Vendor {
             .build();
         Ok(Agent::with_parts(config, DefaultConnector::default(), Names(Handle::current())))
     }
+}
+
+fn get(agent: &Agent, url: &str) -> Result<ureq::http::Response<ureq::Body>, String> {
+    let response = agent.get(url).call().map_err(words)?;
+    let status = response.status();
+    if status.is_success() { Ok(response) } else { Err(format!("{url} answers {status}")) }
 }
 
 fn words(error: impl ToString) -> String {

@@ -90,7 +90,7 @@ impl Node {
                 .filter(|last| !last.is_back)
                 .and_then(|last| last.previous(&last.release))
                 .map(str::to_owned),
-            asks_vendor: self.0.updates.options.vendor.is_some(),
+            asks_vendor: self.settings().vendor.is_some(),
             update: update.map(|update| RolloutView { waits_for: self.waits_for(&state), ..update }),
         }
     }

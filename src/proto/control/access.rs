@@ -1,11 +1,14 @@
 //! Applies the commands that change tokens, users and sessions.
 
+use super::format::Level;
 use crate::access::scope::Scope;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
 /// See `BUCKETS_MAX`.
 const TOKENS_MAX: usize = 10_000;
+/// Removed tokens whose names are kept: under 100 KiB, and a refused request searches them one by one.
+const REMOVED_TOKENS_MAX: usize = 1000;
 /// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
 
@@ -48,6 +51,7 @@ impl State {
             | Command::Source(_)
             | Command::Sink(_)
             | Command::Schema(_)
+            | Command::Set(_)
             | Command::Site(_)
             | Command::RaiseLevel(_)
             | Command::Cluster(_) => return None,
@@ -60,6 +64,12 @@ impl State {
     #[must_use]
     pub fn token_with_hash(&self, hash: &[u8; 32]) -> Option<(&u64, &Token)> {
         self.tokens_by_hash.get(hash).and_then(|id| self.tokens.get_key_value(id))
+    }
+
+    /// The name that a token had, if it is among those removed last.
+    #[must_use]
+    pub fn removed_token(&self, hash: &[u8; 32]) -> Option<&str> {
+        self.sections.removed_tokens.iter().find(|(known, _)| known == hash).map(|(_, name)| name.as_str())
     }
 
     pub(super) fn add_token(&mut self, token: Token) -> Result<Applied, Refused> {
@@ -155,6 +165,11 @@ impl State {
         match self.tokens.remove(&id) {
             Some(token) => {
                 self.tokens_by_hash.remove(&token.hash);
+                if self.level() >= Level::ONE {
+                    let removed = &mut self.sections.removed_tokens;
+                    removed.insert(0, (token.hash, token.name));
+                    removed.truncate(REMOVED_TOKENS_MAX);
+                }
                 Ok(Applied::Removed)
             }
             None => Err(Refused::NotFound { what: "token", name: id.to_string() }),

@@ -40,7 +40,7 @@ impl Command {
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),
             Self::AddFirstUser { name, user } => {
-                format!("claims this cluster as its first user `{name}` for {}", scope::in_words(&user.scopes))
+                format!("creates the first user `{name}`, with the rights {}", scope::in_words(&user.scopes))
             }
             Self::SetScopes { name, scopes } => {
                 format!("sets what user `{name}` may do to {}", scope::in_words(scopes))
@@ -65,6 +65,7 @@ impl Command {
             Self::Site(command) => command.in_words(),
             Self::Source(command) => command.in_words(),
             Self::Schema(command) => command.in_words(),
+            Self::Set(changes) => format!("changes the settings {}", super::restore::quoted(changes.keys())),
             Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
@@ -111,6 +112,7 @@ impl Command {
             | Self::Source(_)
             | Self::Sink(_)
             | Self::Schema(_)
+            | Self::Set(_)
             | Self::RaiseLevel(_) => false,
         }
     }

@@ -13,6 +13,7 @@ use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::schemas::Schemas;
+use super::settings::Settings;
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::update::Update;
@@ -36,6 +37,8 @@ const FENCES: u32 = 6;
 /// It holds [`Tasks::lives`], for which the stored form of the tasks has no room.
 const LIVES: u32 = 7;
 const SCHEMAS: u32 = 8;
+const SETTINGS: u32 = 9;
+const REMOVED_TOKENS: u32 = 10;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -47,12 +50,15 @@ pub struct Sections {
     pub site: Shared<Site>,
     pub fences: Shared<Fences>,
     pub schemas: Shared<Schemas>,
+    pub settings: Shared<Settings>,
+    /// Their hashes and names, the latest first. They open nothing: they name the devices that still use them.
+    pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site, fences, schemas } = self;
+        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
@@ -62,6 +68,8 @@ impl Sections {
             (**fences != Fences::default()).then(|| (FENCES, postcard::to_stdvec(fences))),
             (*lives != Lives::default()).then(|| (LIVES, postcard::to_stdvec(lives))),
             (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_stdvec(schemas))),
+            (!settings.is_empty()).then(|| (SETTINGS, postcard::to_stdvec(settings))),
+            (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_stdvec(removed_tokens))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -78,6 +86,8 @@ impl Sections {
                 FENCES => sections.fences = whole(bytes)?,
                 LIVES => tasks.lives = whole(bytes)?,
                 SCHEMAS => sections.schemas = whole(bytes)?,
+                SETTINGS => sections.settings = whole(bytes)?,
+                REMOVED_TOKENS => sections.removed_tokens = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -75,6 +75,21 @@ pub enum DiagnosisRequest {
         release: String,
         offset: u64,
     },
+    /// Only for a node whose release reads format level 1.
+    Ask(Question),
+}
+
+/// What [`DiagnosisResponse::Json`] answers. Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    Refusals,
+    Availability,
+    Backups,
+    /// Which of the cluster's settings does your own configuration override?
+    Locks,
+    /// Try the settings of this group.
+    Test(String),
+    Restart,
 }
 
 /// Lines that are looked for.
@@ -140,6 +155,7 @@ pub enum DiagnosisResponse {
     Activity(Box<ActivityFound>),
     /// Empty behind the end.
     ReleasePiece(Blob),
+    Json(Blob),
 }
 
 /// What a node did, and what it holds.

@@ -11,6 +11,7 @@ use crate::diagnostics::logline::{Level, Record, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 
+pub mod orders;
 #[cfg(test)]
 mod tests;
 
@@ -247,7 +248,7 @@ impl Rule {
         cause.kind() == Some(self.kind)
             && self.code.is_none_or(|code| cause.code() == Some(code))
             && (!self.same_node || cause.node == effect.node)
-            && (self.kind != Kind::Ordered || is_ordered(effect, &cause.text))
+            && (self.kind != Kind::Ordered || orders::is_ordered(effect, &cause.text))
             && (effect.kind() != Some(Kind::LeaderChanged)
                 || cause.node.is_some_and(|node| is_led_no_more_by(effect, node)))
             && (effect.kind() != Some(Kind::Crash) || is_why_it_failed(effect, cause))
@@ -410,6 +411,9 @@ fn raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::TaskFailing
+        | Code::MailFailing
+        | Code::SnmpFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
         | Code::SourceFailed
@@ -491,6 +495,9 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::RequestsRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::TaskFailing
+        | Code::MailFailing
+        | Code::SnmpFailing
         | Code::SiteFailing
         | Code::SiteClockSkew
         | Code::SourceFailed
@@ -517,57 +524,4 @@ fn cleared(code: Code) -> Vec<Rule> {
         | Code::MemberFlaps
         | Code::ClockSkew => Vec::new(),
     }
-}
-
-/// What the audit says of orders that change the cluster, and what they bring about. An order of another kind is no entry.
-const ORDERS: [(&str, &[Kind]); 15] = [
-    ("sends devices away from node", &[Kind::MemberDrained]),
-    ("sends devices to node", &[Kind::MemberUndrained]),
-    ("lets node `", &[Kind::MemberJoined]),
-    ("lets node ", &[Kind::MemberLeaving, Kind::PlanStaged]),
-    ("removes node", &[Kind::MemberRemoved, Kind::PlanStaged]),
-    ("replaces node", &[Kind::MemberLeaving, Kind::MemberRemoved, Kind::PlanStaged]),
-    ("pauses handoff", &[Kind::HandoffPaused]),
-    ("lets handoff go on", &[Kind::HandoffResumed]),
-    ("stages a plan", &[Kind::PlanStaged]),
-    ("drops the staged plan", &[Kind::PlanCleared]),
-    ("commits plan", &[Kind::LayoutCommitted]),
-    ("sets bucket", &[Kind::LayoutCommitted]),
-    // From then on devices or people are refused what they had.
-    ("removes bucket", &[Kind::AlarmRaised]),
-    ("removes token", &[Kind::AlarmRaised]),
-    ("removes user", &[]),
-];
-
-fn order(words: &str) -> Option<&'static [Kind]> {
-    ORDERS.iter().find(|(begins, _)| words.starts_with(begins)).map(|(_, brings)| *brings)
-}
-
-/// Whether an order, in the audit's words, is told of: one that changes the cluster, not who may do what in it.
-#[must_use]
-pub fn is_told(words: &str) -> bool {
-    order(words).is_some()
-}
-
-/// Whether this came about by that order, of which it is told as `NAME WORDS`.
-fn is_ordered(effect: &Entry, told: &str) -> bool {
-    let Some(words) = told.split_once(": ").map(|(_, words)| words) else { return false };
-    let brings = order(words).is_some_and(|kinds| effect.kind().is_some_and(|kind| kinds.contains(&kind)));
-    // Whoever lost a token is refused for that, and who lost a bucket for this.
-    let is_refused_for = |code| {
-        let wrong = [(Code::AccessRefused, "removes bucket"), (Code::RequestsRefused, "removes token")];
-        !wrong.iter().any(|(alarm, order)| *alarm == code && words.starts_with(order))
-    };
-    let names_it = |node: NodeId| {
-        let name = format!("node {node}");
-        words.match_indices(&name).any(|(at, found)| {
-            !words.get(at + found.len()..).is_some_and(|rest| rest.starts_with(|next: char| next.is_ascii_digit()))
-        })
-    };
-    // Who is let in has no number yet, and a token is good on every node.
-    brings
-        && effect.code().is_none_or(is_refused_for)
-        && (effect.kind() == Some(Kind::AlarmRaised)
-            || words.starts_with("lets node `")
-            || effect.node.is_none_or(names_it))
 }

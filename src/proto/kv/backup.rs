@@ -34,10 +34,20 @@ pub struct Schedule {
 impl Schedule {
     /// Whether it is the turn of a node, which is the one at this place of so many, and made its last backup at `newest_ms`.
     #[must_use]
-    pub fn is_due(&self, newest_ms: u64, now_ms: u64, (place, nodes): (u64, u64)) -> bool {
+    pub fn is_due(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> bool {
+        newest_ms < self.last_turn_ms(now_ms, turn)
+    }
+
+    /// When that node makes its next backup; `now_ms` if one is due.
+    #[must_use]
+    pub fn next_ms(&self, newest_ms: u64, now_ms: u64, turn: (u64, u64)) -> u64 {
+        if self.is_due(newest_ms, now_ms, turn) { now_ms } else { self.last_turn_ms(now_ms, turn) + millis(self.every) }
+    }
+
+    fn last_turn_ms(&self, now_ms: u64, (place, nodes): (u64, u64)) -> u64 {
         let every_ms = millis(self.every).max(1);
         let offset_ms = place * every_ms / nodes.max(1);
-        newest_ms < now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
+        now_ms.saturating_sub(offset_ms) / every_ms * every_ms + offset_ms
     }
 
     /// The time of the newest backup. Files from the future do not count: a wrong clock named them, or reads them now.

@@ -28,7 +28,7 @@ async fn member(node: &Node, id: u64) -> Value {
 }
 
 /// Lets the browser in as somebody who may do everything.
-async fn sign_in(browser: &Browser, node: &Node) {
+pub async fn sign_in(browser: &Browser, node: &Node) {
     let user = json!({ "password": PASSWORD, "scopes": ["admin"] });
     node.owner().tell(Method::PUT, &format!("/v1/users/{KEEPER}"), &user).await.map_err(|f| f.message).unwrap();
     let wish = json!({ "user": KEEPER });

@@ -39,7 +39,7 @@ async fn the_alarm_about_refused_requests_quotes_none() {
     };
     tokio::join!(
         refuse("POST", "/v1/batch", r#""{\"value\":\"s3cret\"}""#),
-        refuse("PUT", "/v1/kv/s3cret/k", "1"),
+        refuse("PUT", "/v1/kv/No%20s3cret/k", "1"),
         refuse("GET", "/v1/kv/b/k?s3cret=1", ""),
     );
 }

@@ -61,6 +61,8 @@ pub async fn level_waits_for_finish(site: &Site) {
     }
     call(&owner, "PUT", "/v1/buckets/online", &[], "{}").await;
     let of_devices = [("PUT", "/v1/presence/online/a", 200), ("GET", "/v1/cache/online/a", 404)];
+    let set = async || call(&owner, "PUT", "/v1/settings/backup_keep", &[], r#"{"value":3}"#).await;
+    assert_eq!(set().await.problem(), (409, "update_not_finished".to_owned()));
     for (method, path, _) in of_devices {
         assert_eq!(
             call(&owner, method, path, &[], "").await.problem(),
@@ -71,6 +73,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
     eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;
+    assert_eq!(set().await.status, 200);
     for (method, path, status) in of_devices {
         assert_eq!(call(&owner, method, path, &[], "").await.status, status, "{path}");
     }

@@ -1,15 +1,21 @@
 //! Detects many refused tokens, as when a token was revoked, has expired or is wrong on the devices.
 
+use super::groups;
 use crate::Node;
+use crate::access::refusals::table::RefusalView;
 use ringfort_proto::diagnostics::alarm::Finding;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::judge::ManyRefused;
 
 impl Node {
-    pub(super) fn access_refused(&self) -> Option<Finding> {
-        let many = self.refusals().many_tokens()?;
-        let to_do = "Look in `ringfort audit --access` who changed tokens, and give those devices a valid one.";
-        Some(Finding::new(Code::AccessRefused, self.me(), in_words(&many), to_do))
+    pub(super) fn access_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
+        let named = (!failing.is_empty()).then(|| groups::in_words(failing, &self.state()));
+        let cause = named
+            .into_iter()
+            .chain(self.refusals().many_tokens().map(|many| in_words(&many)))
+            .reduce(|one, next| format!("{one} {next}"))?;
+        let to_do = "Give those devices a valid token. `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals.";
+        Some(Finding::new(Code::AccessRefused, self.me(), cause, to_do))
     }
 }
 

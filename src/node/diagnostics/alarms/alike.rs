@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringfort_proto::diagnostics::alarm::code::Code;
 use serde_json::Value;
 
 use crate::Node;
@@ -76,6 +77,8 @@ fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str
     for (code, node) in told {
         by_code.entry(code).or_default().insert(node);
     }
+    // A wrong token or relay is the same on all machines, and no shared disk or host explains it.
+    by_code.retain(|code, _| !Code::named(code).is_some_and(Code::is_of_use));
     by_code.into_iter().filter(|(_, nodes)| machines.is_subset(nodes)).map(|(code, _)| code).collect()
 }
 

@@ -2,22 +2,58 @@
 //! answering.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use crate::Node;
 use crate::diagnostics::alarms::{AllAlarms, ReportedAlarm};
+use futures_util::future;
+use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::diagnostics::alarm::code::CodeSet;
 use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::old_quotes;
+use serde::Deserialize;
 
 /// Since when each was heard, in wall milliseconds.
 pub(super) type FirstReported = BTreeMap<Key, u64>;
+
+#[derive(Deserialize)]
+struct ToldAlarm {
+    code: String,
+    node: Option<NodeId>,
+    cause: String,
+    to_do: String,
+    since: String,
+}
 
 impl Node {
     /// What is wrong with this node by its own word, as of the last look.
     pub(crate) fn codes(&self) -> CodeSet {
         let alarms = self.0.upkeep.alarms.board.lock().alarms();
         alarms.into_iter().filter(|alarm| alarm.subject == self.me()).map(|alarm| alarm.code).collect()
+    }
+
+    /// Gossip carries only codes. This asks the machines for the causes of the alarms that they raised themselves.
+    pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
+        let tellers: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.said_by).collect();
+        let asked =
+            tellers.into_iter().map(|node| async move { (node, self.ask_one(node, &DiagnosisRequest::Alarms).await) });
+        for (node, answer) in future::join_all(asked).await {
+            let Ok(DiagnosisResponse::Alarms(told)) = answer else { continue };
+            for told in told.iter().filter_map(|json| serde_json::from_slice::<ToldAlarm>(&json.0).ok()) {
+                let is_it = |alarm: &&mut Alarm| {
+                    alarm.said_by == Some(node) && alarm.node == told.node && alarm.code.name() == told.code
+                };
+                let Some(alarm) = alarms.iter_mut().find(is_it) else { continue };
+                (alarm.cause, alarm.to_do) = (told.cause, told.to_do);
+                old_quotes::remove(&mut alarm.cause);
+                alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
+                alarm.since_ms = time::parse_rfc3339(&told.since).unwrap_or(alarm.since_ms);
+            }
+        }
+        alarms
     }
 
     /// What those that are there said last of themselves.

@@ -2,6 +2,7 @@
 
 use crate::diagnostics::alarms::{gossiped, mib};
 use ringfort_base::id::NodeId;
+use ringfort_base::limits::HEARD_LATELY;
 use ringfort_base::limits::UNHEARD_DOUBT;
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
@@ -31,11 +32,16 @@ pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: 
     }
     if seen.reason == Reason::NoAnswer && told.is_none() && heard {
         let cause = format!(
-            "Node {node} ({name}) is running, but the other machines cannot reach it: its firewall blocks them, or the \
-             network to it loses packets. Nothing is lost."
+            "Node {node} ({name}) does not answer the other machines, although messages from it still arrive. Nothing is lost.{}",
+            trouble.as_ref().map(in_words).unwrap_or_default()
         );
-        let to_do = "Look at its firewall, its cable and the network to it. Do not replace it.";
-        found.push(Finding::new(Code::MemberDown, subject, cause, to_do));
+        let to_do =
+            "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
+        // The last messages of a machine that was killed or frozen count as recent for a moment, too.
+        found.push(Finding {
+            doubt_ms: 2 * millis(HEARD_LATELY),
+            ..Finding::new(Code::MemberDown, subject, cause, to_do)
+        });
         return found;
     }
     if seen.reason == Reason::NoAnswer && told.is_none() {
@@ -50,9 +56,7 @@ pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: 
             }
             None => String::new(),
         };
-        let why = trouble
-            .as_ref()
-            .map_or_else(|| " It may have no power or no network, or Ringfort was killed there.".to_owned(), in_words);
+        let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), in_words);
         let cause = format!("Node {node} ({name}) suddenly stopped answering.{why}{said}");
         let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
@@ -78,26 +82,23 @@ fn is_there(seen: &PeerState) -> bool {
     matches!(seen.status, Status::Up | Status::Suspect)
 }
 
-/// What the last try to reach it says of its machine, as sentences that begin with a blank.
+/// What the last try to connect showed, as sentences that begin with a blank. It states observations, not causes.
 fn in_words(trouble: &Trouble) -> String {
-    let meaning = match trouble.kind {
-        Kind::Refused => "its machine is there and answers, and Ringfort does not run on it",
-        Kind::NobodyThere => {
-            "nobody has its address on the network: the machine is off, its cable is out, or it has another address now"
-        }
-        Kind::NoAnswer => "the machine is off or hangs, or the network or a firewall blocks the way to it",
-        Kind::Mute => "the machine accepts connections, but Ringfort on it does not answer: it is paused or hangs",
+    let seen = match trouble.kind {
+        Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
+        Kind::NobodyThere => "No machine on the network has its address",
+        Kind::NoAnswer => "Nothing answers at its address",
+        Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
         Kind::Stranger => {
-            "another one answers at its address: another machine has that address now, or Ringfort was started there with an \
-             empty or a wrong data directory"
+            "Another node answers at its address: another machine has the address now, or Ringfort was started there with an empty or a wrong data directory"
         }
         Kind::Here => {
-            "it is this machine that gives no further connections: its local ports are used up, or it has lost its address"
+            "This machine opens no further connections: its local ports are used up, or it has lost its address"
         }
-        Kind::NoSuchName => "its name is not known here: look at DNS",
-        Kind::Other => return format!(" The last try to reach it ended with \"{trouble}\"."),
+        Kind::NoSuchName => "DNS does not know its name",
+        Kind::Other => "The last try to connect failed",
     };
-    format!(" The last try to reach it says that {meaning} (\"{trouble}\").")
+    format!(" {seen} (\"{trouble}\").")
 }
 
 fn to_do(kind: Option<Kind>, name: &str) -> String {
@@ -132,8 +133,8 @@ mod tests {
     #[test]
     fn what_the_last_try_said_is_told_with_its_meaning() {
         let words = |kind| in_words(&Trouble { kind, text: "10.0.0.3:7400 does so".to_owned() });
-        assert!(words(Kind::Refused).contains("Ringfort does not run on it (\"10.0.0.3:7400 does so\")."));
-        assert!(words(Kind::NobodyThere).contains("off, its cable is out, or it has another address"));
-        assert_eq!(words(Kind::Other), " The last try to reach it ended with \"10.0.0.3:7400 does so\".");
+        assert!(words(Kind::Refused).contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\")."));
+        assert!(words(Kind::NobodyThere).contains("No machine on the network has its address"));
+        assert_eq!(words(Kind::Other), " The last try to connect failed (\"10.0.0.3:7400 does so\").");
     }
 }

@@ -30,6 +30,8 @@ impl Node {
             self.lacks_processor(),
             self.lacks_its_program(),
             self.lacks_its_backup(),
+            self.lacks_mail(),
+            self.lacks_snmp(),
             self.interrupted_restore(),
             self.failed_to_update(),
         ];
@@ -82,8 +84,23 @@ impl Node {
     fn lacks_its_backup(&self) -> Option<Finding> {
         let (dir, why) = self.backups().overdue()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
-        let to_do = "Mend that; it tries again every minute. Until then `ringfort backup FILE` makes one by hand.";
+        let to_do = "Correct that; it tries again every minute. Until then `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, self.me(), cause, to_do))
+    }
+
+    fn lacks_mail(&self) -> Option<Finding> {
+        let to_do = "Correct the settings for mail and press Test, or run `ringfort config test mail`. Until then, alarms may reach nobody.";
+        Some(Finding::new(Code::MailFailing, self.me(), self.outbox().failure()?, to_do))
+    }
+
+    fn lacks_snmp(&self) -> Option<Finding> {
+        let cause = format!("It does not reach snmpd at {}.", self.0.snmp_failure.lock().as_ref()?);
+        Some(Finding::new(
+            Code::SnmpFailing,
+            self.me(),
+            cause,
+            "Correct snmpd, or remove the setting `snmp_master`. Until then, no trap is sent.",
+        ))
     }
 
     fn interrupted_restore(&self) -> Option<Finding> {

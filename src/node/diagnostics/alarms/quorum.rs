@@ -69,8 +69,8 @@ fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
     let to_do = "Start the machines that are down, or repair the network to them.";
     if left.is_none() {
         let cause = format!(
-            "{lead}{some} requests are refused with 503 `no_quorum`. Part {partition} of the data, for example, needs {need} \
-             complete copies, and {owners} can be reached. Confirmed writes are safe on their disks."
+            "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs {need} complete \
+             copies and has only {owners}. Confirmed writes are safe on their disks."
         );
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }
@@ -78,8 +78,8 @@ fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
     let everyone = state.members.keys().copied().collect();
     if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
         let cause = format!(
-            "{lead}{the} failure of one more machine would stop some requests. Part {partition} of the data, for example, \
-             needs {need} copies, and {owners} can be reached. Nothing is lost."
+            "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the machines that \
+             are up. Nothing is lost."
         );
         return Some(Finding::new(Code::QuorumAtRisk, Subject::Cluster, cause, to_do));
     }

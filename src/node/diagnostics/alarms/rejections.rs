@@ -1,7 +1,9 @@
 //! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
 //! effect. Otherwise it names the problem code and the clients. It never quotes a request.
 
+use super::groups;
 use crate::Node;
+use crate::access::refusals::table::RefusalView;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::alarm::Finding;
@@ -9,10 +11,16 @@ use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
 
 impl Node {
-    pub(super) fn many_rejected(&self) -> Option<Finding> {
-        let many = self.refusals().many_rejected(self.telemetry().of_values())?;
-        let asks = if matches!(many.code, "busy" | "too_slow") { self.who_asks_most() } else { String::new() };
-        Some(Finding::new(Code::RequestsRefused, self.me(), in_words(&many, &self.state()) + &asks, to_do(&many)))
+    pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
+        let (state, many) = (self.state(), self.refusals().many_rejected(self.telemetry().of_values()));
+        let (code, fault) = match (&many, failing.first()) {
+            (Some(many), _) => (many.code, many.fault),
+            (None, largest) => (largest?.code.as_str(), Fault::Theirs),
+        };
+        let asks = if matches!(code, "busy" | "too_slow") { self.who_asks_most() } else { String::new() };
+        let named = (!failing.is_empty()).then(|| groups::in_words(failing, &state));
+        let cause: Vec<String> = named.into_iter().chain(many.as_ref().map(|many| in_words(many, &state))).collect();
+        Some(Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &asks, to_do(code, fault)))
     }
 }
 
@@ -23,7 +31,7 @@ fn reason(many: &ManyRejected, state: &State) -> Option<String> {
             Some(many.last.clone())
         }
         ("no_such_bucket", Fault::Theirs) => {
-            // A password can be a valid bucket name, so the name must be one that the cluster had.
+            // The groups name a misspelt bucket, once it keeps coming.
             let name = many.last.split('`').nth(1)?;
             let removal = Command::RemoveBucket { name: name.to_owned() }.in_words();
             let was_removed = state.audit_chain(Chain::All).entries().any(|entry| entry.what == removal);
@@ -49,8 +57,8 @@ fn in_words(many: &ManyRejected, state: &State) -> String {
     )
 }
 
-fn to_do(many: &ManyRejected) -> &'static str {
-    match (many.code, many.fault) {
+fn to_do(code: &str, fault: Fault) -> &'static str {
+    match (code, fault) {
         ("busy" | "too_slow", _) => "Look who asks so much, spread it over more machines, or add one.",
         ("connections_of_one_address" | "connections_full", _) => {
             "Look which program there opens connections and does not end them."

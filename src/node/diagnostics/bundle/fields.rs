@@ -13,7 +13,10 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Keys of the configuration whose values name somebody or some place.
-const OF_CUSTOMER: [&str; 12] = [
+const OF_CUSTOMER: [&str; 15] = [
+    "support_mail",
+    "may_call",
+    "cors_origins",
     "names",
     "advertise",
     "zone",
@@ -77,8 +80,10 @@ impl Fields {
                         Some(Class::Identifying) => hide(member, names),
                         Some(Class::Map) => {
                             // Of each member, as if it stood alone: its name is data.
-                            let inner = member.as_object_mut().into_iter().flat_map(|inner| inner.values_mut());
-                            inner.for_each(|inner| self.clean(inner, names));
+                            match member.as_object_mut() {
+                                Some(inner) => inner.values_mut().for_each(|inner| self.clean(inner, names)),
+                                None => self.clean(member, names),
+                            }
                         }
                         None => *member = UNDECLARED.into(),
                     }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use ringfort_proto::diagnostics::timeline::orders;
 use serde_json::Value;
 
 use crate::diagnostics::bundle::documents::{Documents, items, list, mib, number, text};
@@ -41,6 +42,8 @@ pub struct Findings {
     pub now: Vec<Finding>,
     /// What is over, and may be the answer all the same; the newest first.
     pub earlier: Vec<Finding>,
+    /// Recent changes that took data or access away; the newest first.
+    pub removals: Vec<String>,
     /// Alarms that are over; the newest first.
     pub over: Vec<String>,
 }
@@ -53,7 +56,8 @@ impl Findings {
         let mut earlier = of_crashes(documents);
         earlier.extend(of_losses(documents));
         earlier.sort_by(|one, other| other.since.cmp(&one.since));
-        Self { now, earlier, over: over(documents) }
+        let removals = entries(documents, "ordered").filter(|entry| orders::takes_away(&text(entry, "/text")));
+        Self { now, earlier, removals: removals.take(2 * PAST_MAX).map(dated).collect(), over: over(documents) }
     }
 }
 
@@ -72,6 +76,9 @@ impl fmt::Display for Findings {
                 }
                 writeln!(f)?;
             }
+        }
+        if !self.removals.is_empty() {
+            writeln!(f, "Recent changes that removed data or access:\n{}\n", self.removals.join("\n"))?;
         }
         Ok(())
     }

@@ -67,6 +67,7 @@ impl Names {
     /// A text without the names in it.
     pub fn show(&mut self, text: &str) -> String {
         let Self::Hidden(hidden) = self else { return text.to_owned() };
+        let text = &hidden.without_private(text);
         // A prefix may contain any character, and the text may be cut short, so all the rest is hidden.
         let Some((before, areas)) = text.split_once(AREAS) else { return hidden.without_names(text) };
         let areas = areas.strip_suffix('`').unwrap_or(areas).split("`, `");
@@ -95,6 +96,17 @@ impl Hidden {
         let pseudonym = format!("{kind}-{a:02x}{b:02x}{c:02x}");
         self.table.insert(pseudonym.clone(), name.to_owned());
         pseudonym
+    }
+
+    /// Hides what `difference::private` has marked. A text that was cut short may lack the closing mark.
+    fn without_private(&mut self, text: &str) -> String {
+        let mut parts = text.split('“');
+        let mut shown = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let (private, rest) = part.split_once('”').unwrap_or((part, ""));
+            shown += &format!("“{}”{rest}", self.pseudonym("name", private));
+        }
+        shown
     }
 
     fn without_names(&mut self, text: &str) -> String {

@@ -23,6 +23,7 @@ struct Report<'d> {
     me: &'d str,
     made: String,
     findings: Findings,
+    availability: String,
     tables: Vec<Table>,
     charts: Vec<Chart>,
     crashes: Vec<Crash>,
@@ -104,6 +105,7 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
             ],
         ),
     ];
+    tables.splice(1..1, of_use(documents));
     for machine in list(documents, "machines", "/machines") {
         tables.push(inside(machine));
     }
@@ -112,7 +114,41 @@ pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms:
     tables.retain(|table| !table.rows.is_empty());
     let (made, findings) = (time::rfc3339(now_ms), Findings::of(documents));
     let (charts, crashes, lines) = (charts(documents), crashes(documents), lines(documents));
-    Report { me, made, findings, tables, charts, crashes, lines, missing }.render()
+    Report { me, made, findings, availability: availability(documents), tables, charts, crashes, lines, missing }
+        .render()
+}
+
+fn availability(documents: &Documents) -> String {
+    documents.get("availability").map_or_else(String::new, |it| {
+  let [percent, since, count, down_s] = ["/percent", "/since", "/outage_count", "/down_s"].map(|at| text(it, at));
+  format!("Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all.")
+ })
+}
+
+/// Refused requests, outages and the runs of tasks.
+fn of_use(documents: &Documents) -> [Table; 3] {
+    let refused = [
+        ("Code", "/code"),
+        ("Token", "/token"),
+        ("The token is", "/token_state"),
+        ("Bucket", "/bucket"),
+        ("Count", "/count"),
+        ("First", "/first"),
+        ("Last", "/last"),
+        ("Last from", "/from"),
+        ("Keeps failing", "/keeps_failing"),
+    ];
+    let outages = [("Began", "/at"), ("Seconds", "/seconds"), ("Cause", "/cause")];
+    let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {
+        let cells = |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
+        items(task, "/runs").iter().map(move |run| [text(task, "/name")].into_iter().chain(cells(run)).collect())
+    });
+    let head = vec!["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
+    [
+        table("refused", "Refused requests", documents, "refused", "/refused", &refused),
+        table("outages", "Outages of the last 30 days", documents, "availability", "/outages", &outages),
+        Table { id: "tasks", title: "Latest runs of tasks".to_owned(), head, rows: runs.collect() },
+    ]
 }
 
 /// What machines did not tell.

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use aho_corasick::AhoCorasick;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use ringfort_proto::control::settings::MAIL_PASSWORD;
 
 use crate::access::TOKEN_PREFIX;
 use ringfort_base::codec;
@@ -55,6 +56,13 @@ impl Secrets {
             password
                 .map(|password| ("the password for the mail relay", password))
                 .into_iter()
+                .chain(
+                    state
+                        .sections
+                        .settings
+                        .get(MAIL_PASSWORD)
+                        .map(|it| ("the password for the mail relay", it.reveal())),
+                )
                 .chain(of_sources)
                 .chain(of_site),
         )

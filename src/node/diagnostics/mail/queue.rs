@@ -23,6 +23,7 @@ pub(super) fn waiting(directory: &Path, trusted: Time, now_ms: u64) -> Vec<PathB
         }
         let is_old = trusted.now_ms(queued_ms).saturating_sub(queued_ms) > time::millis(MAIL_KEPT);
         if is_old {
+            tracing::warn!("a mail is given up: the relay did not take it for three days");
             let _gone = fs::remove_file(path);
         }
         !is_old

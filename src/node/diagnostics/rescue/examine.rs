@@ -143,11 +143,7 @@ mod tests {
             zone: None,
             weight: None,
             plans_wait: None,
-            backups: None,
-            updates: Default::default(),
-            support: Default::default(),
-            mail: None,
-            snmp: None,
+            config: Default::default(),
             join: None,
         };
         let opened = open::open(options, || Box::new(|error| panic!("{error}"))).await.unwrap();

@@ -1,6 +1,7 @@
 //! Lists and prunes the directory of scheduled backups. Other nodes and other clusters may use it too. All calls block.
 
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -41,6 +42,23 @@ pub(super) fn own(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
             && cluster_of(&dir.join(&file.name)) == Some(who.cluster.to_string())
     };
     Ok(list(dir)?.into_iter().filter(is_own).map(|(at_ms, _)| at_ms).collect())
+}
+
+/// Creates a file for a backup. Only the directory inside the data directory is made where it is missing: any other one
+/// may belong on a disk that is not mounted.
+pub(super) fn create(path: &Path, is_inside: bool) -> io::Result<File> {
+    match path.parent().filter(|dir| !dir.is_dir()) {
+        Some(dir) if is_inside => fs::create_dir(dir)?,
+        Some(_) => {
+            return Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                "there is no such directory; make it, or mount its disk",
+            ));
+        }
+        None => {}
+    }
+    // It has hashes of passwords.
+    fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 /// Gives a complete backup its name, and removes those that it pushes out.

@@ -71,6 +71,9 @@ pub struct Access {
     /// Without their secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sinks: BTreeMap<String, sink::Document>,
+    /// Without passwords, and without addresses that have a secret in them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }
 
 /// A task without its ledger.

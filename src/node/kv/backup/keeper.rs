@@ -1,15 +1,15 @@
 //! Backups that this node makes by itself, in a directory of its own choice. Each node that has one takes its turn, so that one
 //! works for it at a time, and every one of their disks has a copy of the whole cluster.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{fs, io};
 
+use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use crate::access::Caller;
@@ -41,7 +41,7 @@ impl Backups {
     /// # Errors
     /// Where the directory cannot be read.
     pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
-        let Some(schedule) = self.schedule.clone() else { return Ok(None) };
+        let Some(schedule) = self.schedule() else { return Ok(None) };
         let read =
             move || files::list(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
         let files = worker::block("listing backups", read).await?;
@@ -54,7 +54,7 @@ impl Backups {
     /// Where there is none of this name.
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        let schedule = self.schedule.clone().ok_or_else(missing)?;
+        let schedule = self.schedule().ok_or_else(missing)?;
         // Only what the list has: no name leads anywhere else.
         let known = backup::time_of(name).is_some() && !name.contains('/');
         let path = schedule.dir.join(name);
@@ -93,28 +93,55 @@ impl Backups {
 
     /// Makes them when they are due, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let Some(schedule) = self.schedule.clone() else { return self.stopping.begun().await };
-        let mut tries = 0;
+        let mut settings = self.configuration.watch();
         while !self.stopping.has_begun() {
-            let failed = self.back_up_if_due(&schedule).await.err();
-            tries = if failed.is_some() { tries + 1 } else { 0 };
-            // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
-            let failed = failed.filter(|error| tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
-            if let Some(why) = &failed {
-                tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
-            }
-            *self.failed.lock() = failed;
-            tokio::select! {
-                () = self.stopping.begun() => {}
-                () = tokio::time::sleep(BACKUP_TICK) => {}
+            let schedule = settings.borrow_and_update().backups.clone();
+            *self.failed.lock() = None;
+            [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
+            let mut tries = 0;
+            loop {
+                if let Some(schedule) = &schedule {
+                    self.take_turn(schedule, &mut tries).await;
+                }
+                tokio::select! {
+                 () = self.stopping.begun() => return,
+                 _other = async { settings.wait_for(|settings| settings.backups != schedule).await.is_ok() } => break,
+                 () = tokio::time::sleep(BACKUP_TICK), if schedule.is_some() => {}
+                }
             }
         }
     }
 
+    pub(super) fn schedule(&self) -> Option<Schedule> {
+        self.configuration.now().backups.clone()
+    }
+
+    /// When this machine's next backup is due, given the times of those that it has.
+    pub(super) fn next_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
+        let state = self.control.state();
+        // The first node begins at once, and the others wait for their turns.
+        let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
+        let place = members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64;
+        let waited_ms = time::steady_ms().0.saturating_sub(self.scheduled_ms.load(Ordering::Relaxed));
+        let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(waited_ms) };
+        let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
+        schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
+    }
+
+    async fn take_turn(&self, schedule: &Schedule, tries: &mut u32) {
+        let failed = self.back_up_if_due(schedule).await.err();
+        *tries = if failed.is_some() { *tries + 1 } else { 0 };
+        // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
+        let failed = failed.filter(|error| *tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
+        if let Some(why) = &failed {
+            tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
+        }
+        *self.failed.lock() = failed;
+    }
+
     /// Why this node has no good backup of late, where it should have one.
     pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
-        let Backups { schedule, failed, good_ms, .. } = self;
-        let schedule = schedule.as_ref()?;
+        let (Backups { failed, good_ms, .. }, schedule) = (self, self.schedule()?);
         let failed = failed.lock().clone();
         let (good_ms, now_ms) = (good_ms.load(Ordering::Relaxed), time::steady_ms().0);
         let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
@@ -128,7 +155,7 @@ impl Backups {
         let (dir, owner) = (schedule.dir.clone(), who.clone());
         let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
         let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
-        let (now_ms, (steady_ms, lived_ms)) = (time::wall_ms(), time::steady_ms());
+        let (now_ms, steady_ms) = (time::wall_ms(), time::steady_ms().0);
         // No file is made, and it counts as overdue: other buckets may take writes meanwhile.
         if state.is_being_restored() {
             return Ok(());
@@ -139,11 +166,7 @@ impl Backups {
             self.good_ms.store(steady_ms, Ordering::Relaxed);
             return Ok(());
         }
-        // The first node begins at once, and the others wait for their turns.
-        let place = state.members.keys().take_while(|node| **node != who.node).count() as u64;
-        let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(lived_ms) };
-        let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
-        if !schedule.is_due(newest_ms, now_ms, (place, state.members.len() as u64)) {
+        if self.next_ms(schedule, own, now_ms) > now_ms {
             return Ok(());
         }
         let name = backup::name_of(&who.name, now_ms);
@@ -167,27 +190,22 @@ impl Backups {
         Ok(())
     }
 
+    pub(super) fn is_inside(&self, dir: &Path) -> bool {
+        dir == self.disk.dir().join(BACKUPS_INSIDE)
+    }
+
     /// Writes a backup into a file. It is begun only where there is a place for it.
     async fn write_backup(&self, dir: &Path, part: &Path) -> Result<File, NodeError> {
         let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let (dir, part) = (dir.to_owned(), part.to_owned());
-        let mut file = worker::block(KEEPING, move || {
-            let mut options = OpenOptions::new();
-            // It has hashes of passwords.
-            options.write(true).create(true).truncate(true).mode(0o600);
-            // Not made where it is missing: the disk that it is to be on may not be mounted.
-            if !dir.is_dir() {
-                return Err(failed(io::Error::new(
-                    io::ErrorKind::NotFound,
-                    "there is no such directory; make it, or mount its disk",
-                )));
-            }
-            options.open(&part).map_err(failed)
-        })
-        .await?;
+        let (is_inside, part) = (self.is_inside(dir), part.to_owned());
+        let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
         let mut pieces = self.make(&Caller::local()).await?;
         while let Some(piece) = pieces.recv().await {
             let piece = piece.map_err(failed)?;
+            if is_inside {
+                // A backup must not take the room that the data needs.
+                self.disk.check_space()?;
+            }
             file = worker::block(KEEPING, move || file.write_all(&piece).map(|()| file).map_err(failed)).await?;
         }
         Ok(file)

@@ -53,7 +53,7 @@ pub struct RestoreReport {
     pub expired: u64,
     pub users: u64,
     pub tokens: u64,
-    /// Users, tokens, tasks and documents of a name that was taken already; those here stay as they are.
+    /// Users, tokens, tasks and documents of a name that was taken already, and settings that stay as they are here.
     pub kept: Vec<String>,
 }
 
@@ -202,6 +202,7 @@ impl Restore {
         let tasks = std::mem::take(&mut contents.access.tasks);
         let sources = std::mem::take(&mut contents.access.sources);
         let sinks = std::mem::take(&mut contents.access.sinks);
+        let settings = std::mem::take(&mut contents.access.settings);
         // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
         // buckets that are half full.
         let mut access = is_whole.then_some(contents.access);
@@ -239,6 +240,7 @@ impl Restore {
         }
         if is_whole {
             backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
+            report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
         }
         claim.open(&buckets).await?;
         Ok(report)

@@ -78,6 +78,12 @@ pub enum Code {
     CertificateEnds,
     /// A node could not make its backup.
     BackupFailed,
+    /// The last run of a task did not succeed.
+    TaskFailing,
+    /// A node cannot send its mail.
+    MailFailing,
+    /// A node does not reach its `snmpd`.
+    SnmpFailing,
     /// A source cannot import its file.
     SourceFailed,
     /// The link to the second site does not work.
@@ -101,7 +107,7 @@ pub enum Code {
 }
 
 /// All of them, in their order.
-pub const CODES: [Code; 46] = [
+pub const CODES: [Code; 49] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -138,6 +144,9 @@ pub const CODES: [Code; 46] = [
     Code::ProgramReplaced,
     Code::CertificateEnds,
     Code::BackupFailed,
+    Code::TaskFailing,
+    Code::MailFailing,
+    Code::SnmpFailing,
     Code::SourceFailed,
     Code::SiteFailing,
     Code::SiteClockSkew,
@@ -263,11 +272,11 @@ impl Code {
                 .causes(&[Self::MemoryShort]),
             // Counted over a minute.
             Self::AccessRefused => {
-                warning(13, "access_refused", "refuses many requests for their token").patience_ms(0, 10_000)
+                warning(13, "access_refused", "refuses requests because of their token").patience_ms(0, 10_000)
             }
             // Counted over a minute.
             Self::RequestsRefused => {
-                warning(28, "requests_refused", "refuses much of what devices ask").patience_ms(0, 10_000).causes(&[
+                warning(28, "requests_refused", "refuses requests of devices").patience_ms(0, 10_000).causes(&[
                     Self::FilesGone,
                     Self::DiskFull,
                     Self::IndexFailed,
@@ -339,6 +348,11 @@ impl Code {
             }
             Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            // A task that runs every few seconds may fail once.
+            Self::TaskFailing => warning(46, "task_failing", "has a task that fails").patience_ms(20_000, 0),
+            Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
+            // `snmpd` may be restarting.
+            Self::SnmpFailing => warning(48, "snmp_failing", "cannot reach its snmpd").patience_ms(60_000, 0),
             Self::SourceFailed => warning(38, "source_failed", "cannot import from a source"),
             Self::SinkBehind => warning(39, "sink_behind", "cannot deliver changes"),
             Self::SinkParked => warning(40, "sink_parked", "holds changes that a receiver rejected"),
@@ -378,6 +392,9 @@ impl Code {
         match (self, name) {
             (Self::MemberVanished, Some(name)) => format!("{name} is down"),
             (Self::VoterLost, Some(name)) => format!("{name} cannot take part in changes of settings"),
+            (Self::AccessRefused, _) => "Requests are refused because of their token".to_owned(),
+            (Self::RequestsRefused, _) => "Requests of devices are refused".to_owned(),
+            (Self::TaskFailing, None) => "A task fails".to_owned(),
             (_, Some(name)) => format!("{name} {}", self.says()),
             (Self::NoQuorum, None) => "Some requests are refused: too few machines with their data are up".to_owned(),
             (Self::NoControl, None) => "Settings cannot be changed: too few machines are up".to_owned(),
@@ -385,6 +402,24 @@ impl Code {
             (Self::HandoffPaused, None) => "The copying of data between machines is paused".to_owned(),
             (_, None) => format!("The cluster {}", self.says()),
         }
+    }
+
+    /// Whether it concerns how the cluster is used, not a fault of a machine. Only its cause names the token, bucket or job.
+    #[must_use]
+    pub fn is_of_use(self) -> bool {
+        matches!(
+            self,
+            Self::AccessRefused
+                | Self::RequestsRefused
+                | Self::BackupFailed
+                | Self::TaskFailing
+                | Self::MailFailing
+                | Self::SnmpFailing
+                | Self::SourceFailed
+                | Self::SiteFailing
+                | Self::SinkBehind
+                | Self::SinkParked
+        )
     }
 
     /// The one of this name.

@@ -1,6 +1,7 @@
 //! What becomes one entry, and what follows from what.
 
-use super::{Entry, Linked, is_told, link, stamp_after};
+use super::orders::is_told;
+use super::{Entry, Linked, link, stamp_after};
 use crate::diagnostics::alarm::code::Code;
 use crate::diagnostics::crash::UNNOTED;
 use crate::diagnostics::event::Kind;

@@ -260,12 +260,15 @@ fn stored_bytes_are_the_same_as_ever() {
     owner.patch(json!({ "n": { "add": 7 }, "tags": { "set": [1] } }));
     owner
         .patch(json!({ "n": { "remove": true }, "in": { "n": { "add": -2 } }, "tags": { "put": [2], "remove": [1] } }));
-    assert_eq!(codec::hex(&postcard::to_stdvec(&owner.object).unwrap()), "0101feffffffffffffffff0102000200b1c1a3f3b3be9984af01ecefa086f2dce1911f81808080b89a95c9010000106170706c696361\
+    assert_eq!(
+        codec::hex(&postcard::to_stdvec(&owner.object).unwrap()),
+        "0101feffffffffffffffff0102000200b1c1a3f3b3be9984af01ecefa086f2dce1911f81808080b89a95c9010000106170706c696361\
          74696f6e2f6a736f6e1a7b22696e223a7b226e223a2d327d2c2274616773223a5b325d7d01feffffffffffffffff010281808080b89a\
          95c90101000000b60101050000000102696e0002016e0181808080b89a95c90101feffffffffffffffff010203020301016e01818080\
          80b89a95c90101feffffffffffffffff01020401feffffffffffffffff0101010e0104746167730380808080b89a95c90101feffffff\
          ffffffffff010100035b315d81808080b89a95c90101feffffffffffffffff010201013281808080b89a95c90101feffffffffffffff\
-         ff01020201feffffffffffffffff010101310181808080b89a95c9010000");
+         ff01020201feffffffffffffffff010101310181808080b89a95c9010000"
+    );
     assert_eq!(owner.shows(), json!({ "in": { "n": -2 }, "tags": [2] }));
 }
 

@@ -1,0 +1,107 @@
+//! What an admin would otherwise need a shell on a machine for: its certificate and its restart.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::{Extension, Json, routing};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::describe::{self, Content};
+use crate::endpoint::{Endpoint, Routes};
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_http::{body, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_proto::access::scope::Need;
+
+const CERTIFICATE: &str = "/v1/certificate";
+
+pub(crate) static ROUTES: Routes = Routes {
+    endpoints: &[
+        Endpoint::new(
+            Route::new(
+                "PUT",
+                CERTIFICATE,
+                Need::Admin,
+                "Give this machine a certificate of your own for HTTPS",
+                || routing::put(upload),
+            ),
+            || {
+                let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
+                let mut upload = describe::made("CertificateWish", "Certificate", example);
+                upload.responses.retain(|(status, ..)| ![201, 404].contains(status));
+                upload
+            },
+        ),
+        Endpoint::new(
+            Route::new("DELETE", CERTIFICATE, Need::Admin, "Remove the uploaded certificate of this machine", || {
+                routing::delete(remove)
+            }),
+            describe::removed,
+        ),
+        Endpoint::new(
+            Route::new(
+                "POST",
+                "/v1/members/{id}/restart",
+                Need::Operate,
+                "Restart a machine, if the others can serve without it",
+                || routing::post(restart),
+            ),
+            || {
+                describe::plain(vec![
+                    (204, "It has begun to restart", Content::Nothing),
+                    (400, "The name is not understood", Content::Problem),
+                    (404, "There is no such machine", Content::Problem),
+                    (
+                        409,
+                        "Requests would fail without it, an update is under way, or it would not start again",
+                        Content::Problem,
+                    ),
+                    (504, "It does not restart; the audit may have the order", Content::Problem),
+                ])
+            },
+        )
+        .without_body(),
+    ],
+    schemas: SCHEMAS,
+};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Document {
+    certificate: String,
+    #[serde(default)]
+    key: String,
+}
+
+async fn upload(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
+    let Document { certificate, key } = body::document(&node, &headers, body).await?;
+    Ok(Json(json!(node.certificate_uploads().put(&caller, certificate.as_bytes(), key.as_bytes()).await?)))
+}
+
+async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
+    node.certificate_uploads().remove(&caller).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn restart(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.restarts().order(&caller, node.node_named(&path::segment(uri.path(), 2)?)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+const SCHEMAS: &str = r#"
+Certificate = { origin: "own" | "file" | "uploaded", names: [text], issuer: text, not_before_ms: count, not_after_ms: count,
+  fingerprint: text }
+CertificateWish = { certificate: text, key?: text }
+"#;

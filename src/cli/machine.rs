@@ -1,0 +1,85 @@
+//! `ringfort restart` and `ringfort certificate`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::{output, secret};
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::PEM_BYTES_MAX;
+use ringfort_base::time;
+use ringfort_node::cluster::restart;
+
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// A stop waits for open requests, and a start replays the journal.
+const BACK_WITHIN: Duration = Duration::from_secs(300);
+
+#[derive(Subcommand, Debug)]
+pub enum CertificateCommand {
+    /// Show this certificate to new connections of one machine
+    Upload {
+        /// PEM text, with the intermediate certificates after it
+        certificate: PathBuf,
+        /// The private key as PEM text, unless the first file has it too
+        key: Option<PathBuf>,
+    },
+    /// Go back to the certificate that the cluster issues
+    #[command(visible_alias = "remove")]
+    Rm,
+}
+
+/// # Errors
+/// Of the files, the node or the way to it.
+pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
+    let CertificateCommand::Upload { certificate, key } = command else {
+        client.ask(Method::DELETE, "/v1/certificate").await?;
+        output::note("new connections are shown the certificate that the cluster issues");
+        return Ok(());
+    };
+    let read = |path: &Path| {
+        secret::read_whole(path, PEM_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
+    };
+    let files =
+        json!({ "certificate": read(certificate)?, "key": key.as_deref().map(read).transpose()?.unwrap_or_default() });
+    let shown = client.tell(Method::PUT, "/v1/certificate", &files).await?;
+    if as_json {
+        output::json(&shown)
+    } else {
+        output::note("new connections are shown the new certificate")
+    }
+    Ok(())
+}
+
+/// Returns when the machine serves again, so that a script can go on with the next one.
+///
+/// # Errors
+/// The restart is refused, or the machine does not come back.
+pub async fn restart(client: &Client, machine: &str) -> Done {
+    let path = format!("/v1/members/{}", escape(machine.as_bytes()));
+    let ordered = time::mono();
+    client.ask(Method::POST, &format!("{path}/restart")).await?;
+    output::note(format_args!("{machine} restarts ..."));
+    tokio::time::sleep(restart::APART).await;
+    while ordered.elapsed() < BACK_WITHIN {
+        if is_back(client, &path, ordered.elapsed()).await == Some(true) {
+            output::note(format_args!("{machine} serves again"));
+            return Ok(());
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+    Err(Failure::new(Exit::Unavailable, format!("{machine} is not back after 5 minutes; see `ringfort status`")))
+}
+
+async fn is_back(client: &Client, path: &str, since_order: Duration) -> Option<bool> {
+    let inside = client.ask(Method::GET, &format!("{path}/inside")).await.ok()?;
+    let members = client.ask(Method::GET, "/v1/members").await.ok()?;
+    let member = members.get("members")?.as_array()?.iter().find(|member| member.get("id") == inside.get("node"))?;
+    let is_new = inside.pointer("/process/uptime_s")?.as_u64()? <= since_order.as_secs();
+    let is_drained = member.get("drain").is_some_and(Value::is_object);
+    Some(is_new && member["state"] == "up" && (member["serving"] == "yes" || is_drained))
+}

@@ -1,0 +1,174 @@
+//! `ringfort config set` and its kin: the settings that hold on all machines.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::{output, prompt, secret, tasks};
+use ringfort_base::exit::Exit;
+use ringfort_config::shared;
+use ringfort_node::settings::shared::Lock;
+use ringfort_node::settings::trial::Trial;
+use ringfort_node::update::keys;
+use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
+
+#[derive(Subcommand, Debug)]
+pub enum SettingCommand {
+    /// Change a setting on all machines at once
+    Set {
+        /// Such as backup_dir or mail_to; `config list` shows all
+        key: String,
+        /// Lists have commas. Leave it out for mail_password, which is asked for or read from standard input
+        #[arg(allow_hyphen_values = true)]
+        value: Option<String>,
+        /// Take the value from this file, such as the PEM text of mail_ca
+        #[arg(long, value_name = "FILE", conflicts_with = "value")]
+        file: Option<PathBuf>,
+    },
+    /// Remove a setting of the cluster, so that its default holds
+    Unset {
+        /// The setting
+        key: String,
+    },
+    /// Print one setting of the cluster
+    Get {
+        /// The setting
+        key: String,
+    },
+    /// List the settings of the cluster, and the machines whose own file wins
+    #[command(visible_alias = "ls")]
+    List,
+    /// Test a group of settings on every machine
+    Test {
+        /// backups, mail, support, updates, snmp, cors or guards, or one of their keys
+        group: String,
+    },
+}
+
+#[derive(Deserialize)]
+struct Setting {
+    key: String,
+    group: String,
+    value: Option<String>,
+    is_set: bool,
+    default: String,
+    locked: Vec<Lock>,
+}
+
+impl Setting {
+    fn shown(&self) -> String {
+        match &self.value {
+            Some(value) => shared::short(value),
+            None if self.is_set => "(set, and never shown)".to_owned(),
+            None => self.default.clone(),
+        }
+    }
+
+    fn note_locks(&self) {
+        for Lock { machine, value, source } in &self.locked {
+            output::note(tasks::cell(&format!("{machine} keeps its own value, {value}, from {source}")));
+        }
+    }
+}
+
+fn path(key: &str) -> String {
+    format!("/v1/settings/{}", escape(key.as_bytes()))
+}
+
+/// # Errors
+/// Of the node or the way to it; a test fails on a machine.
+pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Done {
+    let (answer, print): (_, fn(&Value) -> Done) = match command {
+        SettingCommand::Set { key, value, file } => {
+            let value = read_value(key, value.as_deref(), file.as_ref())?;
+            (client.tell(Method::PUT, &path(key), &json!({ "value": value })).await?, print_change)
+        }
+        SettingCommand::Unset { key } => (client.ask(Method::DELETE, &path(key)).await?, print_change),
+        SettingCommand::Get { key } => (client.ask(Method::GET, &path(key)).await?, print_one),
+        SettingCommand::List => (client.ask(Method::GET, "/v1/settings").await?, print_all),
+        SettingCommand::Test { group } => {
+            (client.ask(Method::POST, &format!("{}/test", path(group))).await?, print_trials)
+        }
+    };
+    if as_json {
+        output::json(&answer)
+    } else {
+        print(&answer)?
+    }
+    if answer.get("ok") == Some(&Value::Bool(false)) {
+        return Err(Failure::new(Exit::CheckFailed, "the test failed"));
+    }
+    Ok(())
+}
+
+fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
+    let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
+    let value = match (key, value, file) {
+        (MAIL_PASSWORD, None, None) => Some(prompt::new_password()?)
+            .filter(|it| !it.is_empty())
+            .ok_or_else(|| bad("the password is empty".to_owned()))?,
+        (MAIL_PASSWORD, None, Some(file)) => secret::read(file)?.reveal().trim_start_matches('\u{feff}').to_owned(),
+        (_, Some(value), _) => {
+            if key == MAIL_PASSWORD {
+                output::note(
+                    "other users of this machine can read an argument; leave the password out to be asked for it",
+                );
+            }
+            value.to_owned()
+        }
+        (_, None, Some(file)) => String::from_utf8(secret::read_whole(file, VALUE_BYTES_MAX)?)
+            .map_err(|_binary| bad(format!("{} is not UTF-8 text", file.display())))?,
+        (_, None, None) => {
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("give a value or --file; `ringfort config unset {key}` removes the setting"),
+            ));
+        }
+    };
+    // The service may not be allowed to read the owner's files.
+    if key == "update_keys" { keys::inline(&value).map_err(bad) } else { Ok(value) }
+}
+
+fn print_change(answer: &Value) -> Done {
+    let setting: Setting = tasks::read(answer.get("setting"))?;
+    output::note(format_args!(
+        "{} is {}",
+        setting.key,
+        if setting.is_set { "set for the cluster" } else { "not set any more" }
+    ));
+    setting.note_locks();
+    if answer.get("dropped_password") == Some(&Value::Bool(true)) {
+        output::note(
+            "the password of the old relay is removed; set the new one with `ringfort config set mail_password`",
+        );
+    }
+    Ok(())
+}
+
+fn print_one(answer: &Value) -> Done {
+    let setting: Setting = tasks::read(Some(answer))?;
+    output::line(setting.value.clone().unwrap_or_else(|| setting.shown()));
+    setting.note_locks();
+    Ok(())
+}
+
+fn print_all(answer: &Value) -> Done {
+    let row = |it: Setting| {
+        let (value, locked) =
+            (it.shown(), it.locked.iter().map(|lock| lock.machine.as_str()).collect::<Vec<_>>().join(", "));
+        [it.group, it.key, value, if it.is_set { "cluster" } else { "default" }.to_owned(), locked]
+    };
+    tasks::print_table(answer.get("settings"), ["GROUP", "KEY", "VALUE", "FROM", "LOCKED ON"], row, "")?;
+    crate::monitoring::note_unanswered(answer);
+    Ok(())
+}
+
+fn print_trials(answer: &Value) -> Done {
+    let row = |it: Trial| [it.machine, if it.ok { "ok" } else { "failed" }.to_owned(), it.text];
+    tasks::print_table(answer.get("machines"), ["MACHINE", "RESULT", "DETAILS"], row, "")
+}

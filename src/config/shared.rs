@@ -1,0 +1,204 @@
+//! The keys that can be set once for the whole cluster, and how they combine with a machine's own configuration.
+
+use std::path::Path;
+
+use crate::keys::KEYS;
+use crate::{Config, Source};
+use ringfort_base::redact;
+use ringfort_proto::control::difference;
+use ringfort_proto::control::settings::{MAIL_PASSWORD, Settings};
+
+/// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
+pub const BACKUPS_INSIDE: &str = "backups";
+const PEM: &str = "-----BEGIN";
+
+/// Keys that are set and tested together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Group {
+    pub name: &'static str,
+    pub keys: &'static [&'static str],
+}
+
+/// These guard a machine from the cluster's admins, so only its owner sets them.
+pub const GUARDS: Group = Group { name: "guards", keys: &["may_call", "import_dir", "update_keys"] };
+
+pub const GROUPS: [Group; 7] = [
+    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep"] },
+    Group {
+        name: "mail",
+        keys: &["mail_server", "mail_to", "mail_from", "mail_user", MAIL_PASSWORD, "mail_weekly", "mail_ca"],
+    },
+    Group { name: "support", keys: &["support_mail", "support_url", "support_key"] },
+    Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca"] },
+    Group { name: "snmp", keys: &["snmp_master"] },
+    Group { name: "cors", keys: &["cors_origins"] },
+    GUARDS,
+];
+
+/// Every shared key with its group.
+pub fn keys() -> impl Iterator<Item = (&'static str, Group)> {
+    GROUPS.into_iter().flat_map(|group| group.keys.iter().map(move |key| (*key, group)))
+}
+
+/// The group of this name, or the one with this key.
+#[must_use]
+pub fn group(name: &str) -> Option<Group> {
+    GROUPS.into_iter().find(|group| group.name == name || group.keys.contains(&name))
+}
+
+/// The default and the help of a shared key.
+#[must_use]
+pub fn about(name: &str) -> (&'static str, &'static str) {
+    let key = KEYS.iter().find(|key| key.name == name);
+    key.map_or(("", "the password at the relay; it can be set and never read"), |key| (key.default, key.help))
+}
+
+/// Why a key cannot be set for the cluster.
+#[must_use]
+pub fn why_not_shared(name: &str) -> String {
+    if KEYS.iter().any(|key| key.name == name) {
+        return format!("`{name}` belongs to one machine; set it in that machine's `ringfort.toml`");
+    }
+    let nearest = keys().map(|(key, _)| key).min_by_key(|key| crate::distance(name, key)).unwrap_or_default();
+    format!("there is no such setting; the most similar one is `{nearest}`")
+}
+
+#[must_use]
+pub fn is_pem(value: &str) -> bool {
+    value.contains(PEM)
+}
+
+/// A value without the passwords and signatures of its addresses; `None` for a password.
+#[must_use]
+pub fn public(key: &str, value: &str) -> Option<String> {
+    (key != MAIL_PASSWORD).then(|| if is_pem(value) { value.to_owned() } else { redact::addresses(value) })
+}
+
+/// The same on one line.
+#[must_use]
+pub fn short(value: &str) -> String {
+    if is_pem(value) { format!("PEM text of {} bytes", value.len()) } else { redact::addresses(value) }
+}
+
+/// A change of a key for the audit, without secrets.
+#[must_use]
+pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
+    if key == MAIL_PASSWORD {
+        return format!("`{key}` is {}", if new.is_empty() { "removed" } else { "set" });
+    }
+    let shown = |value: &str| match value {
+        "" => "nothing".to_owned(),
+        _ if key.starts_with("backup_") && key != "backup_dir" || key == "mail_weekly" => value.to_owned(),
+        _ => difference::private(&short(value)),
+    };
+    format!("`{key}` from {} to {}", shown(old), shown(new))
+}
+
+impl Config {
+    /// Checks a value for a shared key. The message never quotes a secret.
+    ///
+    /// # Errors
+    /// What is wrong, and what would do.
+    pub fn check_shared(&self, key: &str, value: &str) -> Result<(), String> {
+        let is_text = key.ends_with("_ca") && is_pem(value);
+        if is_text && value.contains("PRIVATE KEY") {
+            return Err("has a private key; give certificates only".to_owned());
+        }
+        if !is_text && value.contains(char::is_control) {
+            return Err("must be one line of text".to_owned());
+        }
+        if key == MAIL_PASSWORD {
+            return Ok(());
+        }
+        if value.contains('…') {
+            return Err(
+                "a part of this address is hidden; type all of it again, with its password or signature".to_owned()
+            );
+        }
+        let is_path = ["backup_dir", "import_dir", "snmp_master", "mail_ca", "update_ca"].contains(&key) && !is_text;
+        if is_path && !Path::new(value).is_absolute() && (key, value) != ("backup_dir", BACKUPS_INSIDE) {
+            let other = match key {
+                "backup_dir" => ", or `backups` for a directory inside each machine's data directory",
+                "mail_ca" | "update_ca" => ", or PEM text",
+                _ => "",
+            };
+            return Err(format!("must be a path that begins with /{other}"));
+        }
+        let mut changed = self.clone();
+        changed.set(key, value.to_owned(), Source::Cluster).map_err(|error| error.reason)?;
+        changed.check_backup_dir().map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
+    }
+
+    /// The cluster's settings where this machine sets nothing itself. Values that this release rejects are left out.
+    #[must_use]
+    pub fn with_cluster(&self, settings: &Settings) -> Self {
+        let mut merged = self.clone();
+        for (key, _) in keys().filter(|(key, _)| self.given(key).is_none()) {
+            if let Some(value) =
+                settings.get(key).map(|value| value.reveal()).filter(|value| self.check_shared(key, value).is_ok())
+            {
+                let _the_password_is_no_key = merged.set(key, value.to_owned(), Source::Cluster);
+            }
+        }
+        merged
+    }
+
+    /// What differs in `next`, for the audit.
+    #[must_use]
+    pub fn changes_to(&self, next: &Self) -> Vec<String> {
+        self.differing(next).into_iter().map(|key| change_in_words(key, self.value(key), next.value(key))).collect()
+    }
+
+    /// Whether the value in force is the cluster's.
+    #[must_use]
+    pub fn is_of_cluster(&self, key: &str) -> bool {
+        self.values.get(key).is_some_and(|(_, source)| *source == Source::Cluster)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{keys, public};
+    use crate::Config;
+    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::control::settings::MAIL_PASSWORD;
+
+    #[test]
+    fn a_machine_wins_and_the_cluster_reaches_only_shared_keys() {
+        let machine = Config::from_text("backup_keep = 3\nmail_to = \"\"").unwrap();
+        let set = [
+            ("backup_keep", "9"),
+            ("mail_to", "a@b"),
+            ("backup_every", "2h"),
+            ("data", "/x"),
+            ("mail_weekly", "maybe"),
+        ];
+        let merged =
+            machine.with_cluster(&set.map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned()))).into());
+        assert_eq!(machine.differing(&merged), ["backup_every"]);
+    }
+
+    #[test]
+    fn every_shared_key_changes_without_a_restart() {
+        let config = Config::default();
+        for (key, _) in keys().filter(|(key, _)| *key != MAIL_PASSWORD) {
+            assert!(config.rows().any(|row| row.key == key && row.live), "{key}");
+        }
+    }
+
+    #[test]
+    fn no_message_and_no_public_value_has_a_secret() {
+        for (key, value) in [
+            ("update_proxy", "ftp://ann:s3cret@proxy"),
+            ("support_url", "htps://in.example/x?sig=s3cret"),
+            ("support_key", "AGE-SECRET-KEY-1s3cret"),
+            ("mail_ca", "-----BEGIN PRIVATE KEY-----s3cret"),
+            (MAIL_PASSWORD, "s3cret\nmore"),
+        ] {
+            let why = Config::default().check_shared(key, value).unwrap_err();
+            assert!(!why.contains("s3cret"), "{why}");
+        }
+        assert_eq!(public("support_url", "https://a/b?sig=s3cret").unwrap(), "https://a/b?…");
+        assert_eq!(public(MAIL_PASSWORD, "s3cret"), None);
+    }
+}

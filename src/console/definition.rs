@@ -1,0 +1,62 @@
+//! A definition, such as that of a task or a source, as the fields of a form and back.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::form::Form;
+use ringfort_node::error::NodeError;
+use ringfort_proto::control::rejection::Reason;
+
+/// The fields of a definition that its form has. A secret is none of them, so it never goes back to the browser.
+pub struct Names {
+    pub texts: &'static [&'static str],
+    pub numbers: &'static [&'static str],
+}
+
+/// The text in the fields of a form.
+#[derive(Default)]
+pub struct Fields(BTreeMap<&'static str, String>);
+
+impl Fields {
+    pub fn get(&self, field: &str) -> &str {
+        self.0.get(field).map_or("", String::as_str)
+    }
+}
+
+impl Names {
+    fn fields(&self, text: impl Fn(&str) -> String) -> Fields {
+        Fields(self.texts.iter().chain(self.numbers).chain(&["name"]).map(|field| (*field, text(field))).collect())
+    }
+
+    pub fn stored(&self, document: &impl Serialize) -> Fields {
+        let json = serde_json::to_value(document).unwrap_or_default();
+        self.fields(|field| match json.get(field) {
+            None | Some(Value::Null) => String::new(),
+            Some(Value::String(text)) => text.clone(),
+            Some(number) => number.to_string(),
+        })
+    }
+
+    pub fn typed(&self, form: &Form) -> Fields {
+        self.fields(|field| form.text(field).trim().to_owned())
+    }
+
+    /// Empty fields are left out.
+    pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, NodeError> {
+        let (fields, mut json) = (self.typed(form), Map::new());
+        let is_given = |field: &&&str| !fields.get(field).is_empty();
+        json.extend(self.texts.iter().filter(is_given).map(|field| ((*field).to_owned(), fields.get(field).into())));
+        for field in self.numbers.iter().filter(is_given) {
+            let number: u32 = fields
+                .get(field)
+                .parse()
+                .map_err(|_text| Reason::Invalid.because(format!("{field}: must be a whole number")))?;
+            json.insert((*field).to_owned(), number.into());
+        }
+        Ok(serde_json::from_value(Value::Object(json))
+            .map_err(|error| Reason::Invalid.because(format!("form: {error}")))?)
+    }
+}

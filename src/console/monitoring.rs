@@ -1,0 +1,40 @@
+//! `/refused` and `/availability`: how the cluster serves its users.
+
+use askama::Template;
+use axum::extract::State;
+
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_node::Node;
+use ringfort_node::access::refusals::table::RefusalsView;
+use ringfort_node::diagnostics::availability::AvailabilityView;
+
+#[derive(Template)]
+#[template(path = "monitoring/refused.html")]
+struct Refusals {
+    page: Page,
+    view: RefusalsView,
+}
+
+#[derive(Template)]
+#[template(path = "monitoring/availability.html")]
+struct Availability {
+    page: Page,
+    view: AvailabilityView,
+}
+
+/// `GET /refused`.
+pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
+    page::render(&Refusals {
+        page: Page::new(&node, &visit, Section::Activity, "Refused requests"),
+        view: node.refusals().view().await,
+    })
+}
+
+/// `GET /availability`.
+pub async fn availability(State(node): State<Node>, visit: Visit) -> Answer {
+    page::render(&Availability {
+        page: Page::new(&node, &visit, Section::Activity, "Availability"),
+        view: node.availability().view().await,
+    })
+}

@@ -1,0 +1,133 @@
+//! What the console calls the settings of the cluster, and on which page each group stands.
+
+pub const MAIL: &str = "/settings/mail";
+pub const VENDOR: &str = "/settings/vendor";
+pub const CONNECTIONS: &str = "/settings/connections";
+
+pub struct GroupLabel {
+    pub name: &'static str,
+    pub path: &'static str,
+    /// The title of that page.
+    pub page: &'static str,
+    pub title: &'static str,
+    pub about: &'static str,
+}
+
+pub static GROUPS: [GroupLabel; 7] = [
+    GroupLabel {
+        name: "backups",
+        path: super::backups::PATH,
+        page: "Backups",
+        title: "Automatic backups",
+        about: "Each machine saves the whole cluster in a file of its own. The test writes a small file.",
+    },
+    GroupLabel {
+        name: "mail",
+        path: MAIL,
+        page: "Mail",
+        title: "Alarm mail",
+        about: "The cluster mails you each new alarm and crash. The test sends one mail from each machine.",
+    },
+    GroupLabel {
+        name: "support",
+        path: VENDOR,
+        page: "Vendor",
+        title: "Support",
+        about: "Where the page Support sends its file, when you tell it to. The test sends no file and no mail.",
+    },
+    GroupLabel {
+        name: "updates",
+        path: VENDOR,
+        page: "Vendor",
+        title: "New releases",
+        about: "Where the page Updates asks for a newer release. The test reads the list and installs nothing.",
+    },
+    GroupLabel {
+        name: "snmp",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "SNMP",
+        about: "Each machine answers walks and sends traps through its own snmpd. The test opens a session there.",
+    },
+    GroupLabel {
+        name: "cors",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "Web pages (CORS)",
+        about: "Web pages on other hosts that may read and write values with a token.",
+    },
+    GroupLabel {
+        name: "guards",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "Set by the owner of the machines",
+        about: "These settings guard the machines from whoever signs in here. To change one for the cluster, run its command on any machine.",
+    },
+];
+
+/// Key, label and hint.
+const FIELDS: [(&str, &str, &str); 21] = [
+    (
+        "backup_dir",
+        "Directory",
+        "A path on another disk, such as /mnt/backup. Type backups for a directory beside the data, which a disk failure takes too. Empty: no backups.",
+    ),
+    ("backup_every", "Every", "Such as 6h or 1d."),
+    ("backup_keep", "Backups to keep", "On each machine."),
+    (
+        "mail_server",
+        "Relay",
+        "Such as smtp://mail.example.com:25. Without a port, smtp:// uses 587 and smtps:// uses 465. Empty: no mail.",
+    ),
+    ("mail_to", "Recipients", "Mail addresses, with commas."),
+    ("mail_from", "Sender", "An address that the relay accepts. Empty: ringfort@ and the machine's name."),
+    ("mail_user", "User", "Empty: the relay needs no login."),
+    ("mail_password", "Password", "It is never shown again. Another relay needs it again."),
+    ("mail_weekly", "Weekly summary", "A mail each Monday with the availability. If it does not come, mail is broken."),
+    (
+        "mail_ca",
+        "Certificate of the relay",
+        "PEM text of the relay's certificate or its authority. Empty: the authorities of the system.",
+    ),
+    ("support_mail", "Mail address of support", "It gets the file through your relay."),
+    ("support_url", "Upload address", "Used instead of mail. The file's name is added if the path ends in a slash."),
+    ("support_key", "Public key of support", "It begins with age1. Then only your vendor can open the file."),
+    ("update_url", "List of releases", "The address that your vendor gave you."),
+    ("update_proxy", "Proxy", "Such as http://proxy.example.com:3128. Uploads to support use it too."),
+    (
+        "update_ca",
+        "Certificate authority",
+        "PEM text, if the vendor's server or your proxy has its own. Empty: those of the system.",
+    ),
+    ("snmp_master", "AgentX socket of snmpd", "Such as /var/agentx/master. Empty: no SNMP."),
+    ("cors_origins", "Origins", "Such as https://app.example.com, with commas. Empty: none."),
+    ("may_call", "Servers that jobs may call", "HOST:PORT,HOST:PORT"),
+    ("import_dir", "Directory that sources may read", "DIRECTORY"),
+    ("update_keys", "More keys that may sign releases", "KEY_FILE"),
+];
+
+/// The label of a key and its hint. The hint of a key for the owner is the form of its value.
+#[must_use]
+pub fn field(key: &str) -> (&'static str, &'static str) {
+    FIELDS.iter().find(|(known, ..)| *known == key).map_or(("", ""), |(_, label, hint)| (label, hint))
+}
+
+/// A message that begins with a key, with its label instead.
+#[must_use]
+pub fn in_text(message: &str) -> String {
+    let labelled =
+        message.split_once(": ").map(|(key, rest)| (field(key).0, rest)).filter(|(label, _)| !label.is_empty());
+    labelled.map_or_else(|| message.to_owned(), |(label, rest)| format!("{label}: {rest}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{GROUPS, field};
+
+    #[test]
+    fn every_setting_has_a_label_and_a_page() {
+        for (key, group) in ringfort_config::shared::keys() {
+            assert!(!field(key).0.is_empty() && GROUPS.iter().any(|label| label.name == group.name), "{key}");
+        }
+    }
+}

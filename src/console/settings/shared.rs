@@ -1,0 +1,163 @@
+//! The forms for the settings of the cluster: one for each group, with a button that tests it on every machine.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+
+use super::backups;
+use super::labels::{self, GroupLabel};
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{page, show};
+use ringfort_config::shared::{self, GUARDS};
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_node::cluster::questions::Unanswered;
+use ringfort_node::error::NodeError;
+use ringfort_node::settings::shared::SettingView;
+use ringfort_node::settings::trial::{self, Trial};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::settings::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
+
+pub const CHANGE: &str = "/settings/shared/{group}";
+/// The longest value with every byte escaped, and the short ones beside it.
+const FORM_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
+
+/// The forms of one page.
+#[derive(Template)]
+#[template(path = "settings/forms.html")]
+pub struct Forms {
+    groups: Vec<&'static GroupLabel>,
+    settings: Vec<SettingView>,
+    unanswered: Vec<Unanswered>,
+    machines: usize,
+    may_change: bool,
+    outcome: Outcome,
+}
+
+/// What came of the form that was sent.
+#[derive(Default)]
+pub struct Outcome {
+    done: &'static str,
+    wrong: String,
+    /// The group whose form was refused, and what was typed.
+    typed: Option<(&'static str, Form)>,
+    trials: Vec<Trial>,
+}
+
+#[derive(Template)]
+#[template(path = "settings/shared.html")]
+struct Whole {
+    page: Page,
+    forms: Forms,
+}
+
+impl Outcome {
+    /// # Errors
+    /// A 400 for an unknown parameter.
+    pub fn of(uri: &Uri) -> Result<Self, page::Refused> {
+        Ok(Self {
+            done: page::done(uri, &[("saved", "The settings are saved. They hold on all machines now.")])?,
+            ..Self::default()
+        })
+    }
+}
+
+impl Forms {
+    pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Self {
+        let view = node.configuration().view().await;
+        Self {
+            groups: labels::GROUPS.iter().filter(|group| group.path == path).collect(),
+            settings: view.settings,
+            unanswered: view.unanswered,
+            machines: node.members().len(),
+            may_change: visit.caller.may(Need::Admin),
+            outcome,
+        }
+    }
+
+    fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {
+        self.settings.iter().filter(|setting| setting.group == group.name).collect()
+    }
+
+    fn value(&self, setting: &SettingView) -> String {
+        match &self.outcome.typed {
+            Some((group, form)) if *group == setting.group => form.text(setting.key).to_owned(),
+            Some(_) | None => setting.value.clone().unwrap_or_default(),
+        }
+    }
+
+    /// A value that every machine overrides would change nothing.
+    fn is_locked(&self, setting: &SettingView) -> bool {
+        setting.locked.len() >= self.machines
+    }
+}
+
+/// `GET` of a page that has nothing but forms.
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    draw(&node, &visit, uri.path(), Outcome::of(&uri)?, None).await
+}
+
+async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem: Option<&Problem>) -> Answer {
+    let forms = Forms::of(node, visit, path, outcome).await;
+    if path == backups::PATH {
+        return page::render_or_refuse(problem, &backups::Backups::of(node, visit, forms).await);
+    }
+    let title = forms.groups.first().map_or("", |group| group.page);
+    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, Section::Settings, title), forms })
+}
+
+/// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let name = path::segment(uri.path(), 2)?;
+    let group = labels::GROUPS
+        .iter()
+        .find(|group| group.name == name)
+        .ok_or(NodeError::NotFound { what: "group of settings", name })?;
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    if let Err(problem) = save(&node, &visit, group.name, &form).await {
+        let outcome = Outcome {
+            wrong: show::sentence(&labels::in_text(&problem.detail)),
+            typed: Some((group.name, form)),
+            ..Outcome::default()
+        };
+        return draw(&node, &visit, group.path, outcome, Some(&problem)).await;
+    }
+    if form.text("do") != "test" {
+        return Ok(page::see_other(&format!("{}?done=saved", group.path)));
+    }
+    let trials = Box::pin(trial::on_all(&node, &visit.caller, group.name)).await?;
+    draw(&node, &visit, group.path, Outcome { trials, ..Outcome::default() }, None).await
+}
+
+async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
+    node.control().catch_up_if_possible().await;
+    let stored = node.state().sections.settings.clone();
+    let mut changes = Vec::new();
+    for (key, _) in shared::keys().filter(|(_, of)| of.name == group && *of != GUARDS) {
+        let Some(typed) = form.all(key).next() else { continue };
+        let is_changed = match key {
+            MAIL_PASSWORD => !typed.is_empty() || !form.text("no_password").is_empty(),
+            // The form showed the value without its secrets. If it comes back so, it stays as it is.
+            _ => {
+                stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default()
+                    != typed.trim().replace("\r\n", "\n")
+            }
+        };
+        changes.extend(is_changed.then_some((key, typed)));
+    }
+    let has = |wanted: &str| {
+        changes.iter().any(|(key, value)| *key == wanted && (wanted == MAIL_PASSWORD || !value.trim().is_empty()))
+    };
+    if has(MAIL_SERVER) && !has(MAIL_PASSWORD) && stored.contains_key(MAIL_SERVER) && stored.contains_key(MAIL_PASSWORD)
+    {
+        let detail = "the stored password is for the old relay; type the password for the new one, or remove it; nothing was changed";
+        return Err(Problem::unprocessable("password_needed", detail));
+    }
+    if !changes.is_empty() {
+        node.configuration().set(&visit.caller, &changes).await?;
+    }
+    Ok(())
+}

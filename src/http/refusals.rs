@@ -1,0 +1,98 @@
+//! Decides which answers are refusals, and counts them for the alarms and for the table of refused requests.
+
+use std::net::IpAddr;
+
+use axum::extract::Request;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::Response;
+
+use crate::problem::{Problem, ProblemNote};
+use crate::route::Route;
+use crate::{gate, path};
+use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::access::refusals::table::Shown;
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+
+/// What the count needs of a request that the handler consumes.
+pub(super) struct Asked {
+    route: &'static Route,
+    uri: Uri,
+    shown: Shown,
+    from: Option<IpAddr>,
+}
+
+impl Asked {
+    /// `None` for a person at the console, who sees a refusal anyway.
+    pub(super) fn of(route: &'static Route, request: &Request, from: Option<IpAddr>) -> Option<Self> {
+        let is_program = gate::is_for_devices(route.need) || request.headers().contains_key(header::AUTHORIZATION);
+        is_program.then(|| {
+            let shown = Shown::of(request.extensions().get(), || gate::bearer(request.headers()).map(str::to_owned));
+            Self { route, uri: request.uri().clone(), shown, from }
+        })
+    }
+
+    pub(super) fn count(&self, node: &Node, response: &Response) {
+        if response.status().is_success() {
+            return;
+        }
+        let (Self { route, uri, shown, from }, status) = (self, response.status());
+        let Some(ProblemNote { code, detail }) = response.extensions().get() else { return };
+        if !is_of_token(status) {
+            let Some(fault) = fault_of(status, code).filter(|_| gate::is_for_devices(route.need)) else { return };
+            node.note_rejection(Rejection { code, fault, text: detail, from: *from, counted: true });
+        }
+        let names_bucket = route.path.split('/').nth(3) == Some("{bucket}") || route.path.starts_with("/v1/buckets/");
+        let bucket = path::segment(uri.path(), 2).ok().filter(|_| names_bucket);
+        node.refusals().count(code, shown, bucket.as_deref(), *from);
+    }
+}
+
+/// Counts an operation that was refused inside a request that succeeded.
+pub fn count_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
+    if !is_ordinary(problem.status, problem.code) {
+        node.refusals().count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), caller.from);
+    }
+}
+
+fn is_of_token(status: StatusCode) -> bool {
+    matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+}
+
+/// Whose fault a refusal is; of nobody if it is ordinary, or has an alarm of its own.
+fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
+    let fault = if status.is_server_error() { Fault::Ours } else { Fault::Theirs };
+    (!is_of_token(status) && !is_ordinary(status, code)).then_some(fault)
+}
+
+/// Whether healthy programs get this answer all the time.
+fn is_ordinary(status: StatusCode, code: &str) -> bool {
+    matches!(status, StatusCode::PRECONDITION_FAILED | StatusCode::PRECONDITION_REQUIRED)
+        || matches!(
+            code,
+            // Whether there is a value is a question like another.
+            "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
+            // Steps of a computation for the cache.
+            | "still_computing" | "sources_changed"
+            // A bound on a strong field is a condition.
+            | "too_low" | "too_high"
+            // A take is also how a gateway learns where a device belongs.
+            | "held"
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+
+    use super::fault_of;
+    use ringfort_proto::diagnostics::alarm::rejections::Fault;
+
+    #[test]
+    fn to_ask_for_what_is_not_there_is_nobodys_fault_and_to_ask_for_no_bucket_is() {
+        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
+        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_bucket"), Some(Fault::Theirs));
+        assert_eq!(fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"), Some(Fault::Ours));
+        assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
+    }
+}

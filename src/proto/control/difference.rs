@@ -1,0 +1,113 @@
+//! Describes the change of something that exists: each field that differs, with its old and its new value.
+
+use super::members::Change;
+use super::schemas::SchemaCommand;
+use super::{Command, State};
+use crate::access::scope;
+use crate::kv::bucket;
+use crate::log::sink::{self, SinkCommand};
+use crate::sources;
+use crate::sources::state::SourceCommand;
+use crate::tasks::definition::Definition;
+use crate::tasks::state::TaskCommand;
+use ringfort_base::time::short_duration;
+
+type Fields = Vec<(&'static str, String)>;
+
+/// Marks text that may name a place or a person of the customer. A bundle with pseudonyms hides all of it.
+#[must_use]
+pub fn private(text: &str) -> String {
+    format!("“{}”", text.replace(['“', '”'], "\""))
+}
+
+impl Command {
+    /// As [`Self::in_words`], but with the old values where the command changes something that `state` has.
+    #[must_use]
+    pub fn in_words_at(&self, state: &State) -> String {
+        let Some((subject, old, new)) = self.compared(state) else { return self.in_words() };
+        let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
+        let changes: Vec<_> = differing.map(|((name, old), (_, new))| format!("{name} from {old} to {new}")).collect();
+        if changes.is_empty() { self.in_words() } else { format!("changes {subject}: {}", changes.join("; ")) }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "any other command says all in its own words")]
+    fn compared(&self, state: &State) -> Option<(String, Fields, Fields)> {
+        Some(match self {
+            Self::PutBucket { name, definition } | Self::Schema(SchemaCommand::PutMap { name, definition, .. }) => {
+                (format!("bucket `{name}`"), of_bucket(&state.buckets.get(name)?.definition), of_bucket(definition))
+            }
+            Self::SetScopes { name, scopes } => {
+                let fields = |scopes| vec![("rights", scope::in_words(scopes))];
+                (format!("user `{name}`"), fields(&state.users.get(name)?.scopes), fields(scopes))
+            }
+            Self::PutUser { name, user } => {
+                let old = state.users.get(name).filter(|old| old.scopes != user.scopes)?;
+                let password =
+                    if old.password_hash == user.password_hash { "" } else { " and replaces their password" };
+                let fields = |scopes| vec![("rights", scope::in_words(scopes))];
+                (format!("user `{name}`{password}"), fields(&old.scopes), fields(&user.scopes))
+            }
+            Self::Task(TaskCommand::Put { name, definition, .. }) => {
+                (format!("task `{name}`"), of_task(&state.tasks.all.get(name)?.definition), of_task(definition))
+            }
+            Self::Source(SourceCommand::Put { name, put }) => {
+                let (old, task) = state.source(name).ok()?;
+                let subject = format!("source `{name}`{}", if put.secret.is_some() { " and its secret" } else { "" });
+                (subject, of_source(&old.definition, &task.definition), of_source(&put.definition, &put.task))
+            }
+            Self::Sink(SinkCommand::Put { name, buckets, definition, .. }) => {
+                let old = state.sections.sinks.by_name.get(name)?;
+                let before = of_sink(&old.definition, old.feeds.keys().cloned().collect());
+                (format!("sink `{name}`"), before, of_sink(definition, buckets.clone()))
+            }
+            Self::Cluster(Change::Alter { node, zone, weight }) => {
+                let old = state.member(*node)?;
+                let fields = |zone: &str, weight: u32| vec![("zone", zone.to_owned()), ("weight", weight.to_string())];
+                let new = fields(zone.as_ref().unwrap_or(&old.zone), weight.unwrap_or(old.weight));
+                (format!("node {node}"), fields(&old.zone, old.weight), new)
+            }
+            _ => return None,
+        })
+    }
+}
+
+fn of_bucket(it: &bucket::Definition) -> Fields {
+    vec![
+        ("n", it.n.to_string()),
+        ("r", it.r.to_string()),
+        ("w", it.w.to_string()),
+        ("ttl", it.ttl_ms.map_or_else(|| "none".to_owned(), short_duration)),
+        ("class", format!("{:?}", it.class).to_lowercase()),
+    ]
+}
+
+fn of_task(it: &Definition) -> Fields {
+    vec![
+        ("schedule", it.schedule.to_string()),
+        ("call", it.public_call().map_or_else(|| "none".to_owned(), private)),
+        ("late", short_duration(it.late_ms)),
+        ("overlap", format!("{:?}", it.overlap).to_lowercase()),
+        ("tries", it.tries.to_string()),
+        ("limit", short_duration(it.limit_ms)),
+    ]
+}
+
+fn of_source(it: &sources::definition::Definition, task: &Definition) -> Fields {
+    vec![
+        ("address", private(it.public_from())),
+        ("target", format!("bucket `{}`", it.bucket)),
+        ("mode", it.mode.name().to_owned()),
+        ("schedule", task.schedule.to_string()),
+    ]
+}
+
+fn of_sink(it: &sink::Definition, mut buckets: Vec<String>) -> Fields {
+    buckets.sort_unstable();
+    vec![
+        ("buckets", private(&buckets.join(", "))),
+        ("receiver", private(&it.public_to())),
+        ("single", it.single.to_string()),
+        ("keep", short_duration(it.keep_ms)),
+        ("behind", short_duration(it.behind_ms)),
+    ]
+}

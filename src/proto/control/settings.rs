@@ -1,0 +1,127 @@
+//! The settings that hold on all machines. The state keeps them as text: the layer `config` knows the keys and checks
+//! the values, so a release can add a key without a new format.
+
+use std::collections::BTreeMap;
+
+use super::rejection::Reason;
+use super::secret::Secret;
+use super::{Applied, Refused, State};
+
+/// Room for a few certificate authorities as PEM text. Every node holds all values in memory.
+pub const VALUE_BYTES_MAX: usize = 32 * 1024;
+const SETTINGS_MAX: usize = 64;
+pub const MAIL_SERVER: &str = "mail_server";
+pub const MAIL_PASSWORD: &str = "mail_password";
+
+/// By key. Any value may hold a secret: an address can have a password or a signature.
+pub type Settings = BTreeMap<String, Secret>;
+
+/// The new value of each key; `None` removes it.
+pub type Changes = BTreeMap<String, Option<Secret>>;
+
+/// Whether these changes would send the stored password to another relay.
+#[must_use]
+pub fn drops_password(settings: &Settings, changes: &Changes) -> bool {
+    let moves =
+        changes.get(MAIL_SERVER).zip(settings.get(MAIL_SERVER)).is_some_and(|(new, old)| new.as_ref() != Some(old));
+    moves && settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD)
+}
+
+impl State {
+    pub(super) fn change_settings(&mut self, changes: Changes) -> Result<Applied, Refused> {
+        let mut next = Settings::clone(&self.sections.settings);
+        // Otherwise an admin could read the password by naming a relay of their own.
+        if drops_password(&next, &changes) {
+            next.remove(MAIL_PASSWORD);
+        }
+        for (key, value) in changes {
+            match value {
+                Some(value) if value.reveal().len() > VALUE_BYTES_MAX => {
+                    return Err(Reason::Invalid.because(format!("{key}: has more than {VALUE_BYTES_MAX} bytes")));
+                }
+                Some(value) => drop(next.insert(key, value)),
+                None => drop(next.remove(&key)),
+            }
+        }
+        if next.len() > SETTINGS_MAX {
+            return Err(Reason::Full.because(format!("a cluster has at most {SETTINGS_MAX} settings")));
+        }
+        if next == *self.sections.settings {
+            return Ok(Applied::Unchanged);
+        }
+        self.sections.settings = next.into();
+        Ok(Applied::Changed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
+    use crate::access::scope::Scope;
+    use crate::control::format::Level;
+    use crate::control::secret::Secret;
+    use crate::control::{Applied, Command, Refused, State, Token};
+    use ringfort_base::codec;
+
+    fn at_level_one() -> State {
+        let mut state = State::default();
+        state.sections.format = Level::ONE.format();
+        state
+    }
+
+    fn set(state: &mut State, changes: &[(&str, Option<&str>)]) -> Result<Applied, Refused> {
+        let changes =
+            changes.iter().map(|(key, value)| ((*key).to_owned(), value.map(|it| Secret::new(it.to_owned()))));
+        state.apply(Command::Set(changes.collect()))
+    }
+
+    #[test]
+    fn a_password_does_not_follow_to_another_relay() {
+        let has_password = |state: &State| state.sections.settings.contains_key(MAIL_PASSWORD);
+        for (change, stays) in [
+            (&[(MAIL_SERVER, Some("smtp://a"))][..], true),
+            (&[("mail_to", Some("x@a"))], true),
+            (&[(MAIL_SERVER, Some("smtp://b")), (MAIL_PASSWORD, Some("new"))], true),
+            (&[(MAIL_SERVER, Some("smtp://b"))], false),
+            (&[(MAIL_SERVER, None)], false),
+        ] {
+            let mut state = at_level_one();
+            set(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
+            set(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
+            set(&mut state, change).unwrap();
+            assert_eq!(has_password(&state), stays, "{change:?}");
+        }
+    }
+
+    #[test]
+    fn a_refused_change_keeps_all_values() {
+        let (mut state, long) = (at_level_one(), "x".repeat(VALUE_BYTES_MAX + 1));
+        assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
+        assert_eq!(state, at_level_one());
+        assert!(matches!(set(&mut State::default(), &[("a", Some("1"))]), Err(Refused::Level(_))));
+    }
+
+    #[test]
+    fn golden_bytes_of_settings_and_removed_tokens() {
+        let mut state = at_level_one();
+        set(&mut state, &[("a", Some("1"))]).unwrap();
+        let rights = vec![Scope::Data].into();
+        state
+            .apply(Command::AddToken(Token {
+                name: "t".to_owned(),
+                hash: [7; 32],
+                rights,
+                made_ms: 0,
+                expires_ms: None,
+            }))
+            .unwrap();
+        state.apply(Command::RemoveToken { id: 0 }).unwrap();
+        assert_eq!(state.removed_token(&[7; 32]), Some("t"));
+        let bytes = postcard::to_stdvec(&state).unwrap();
+        let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
+        assert!(codec::hex(&bytes).ends_with(&sections), "{}", codec::hex(&bytes));
+        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+        let command = Command::Set([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
+        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), "1e010161010131");
+    }
+}

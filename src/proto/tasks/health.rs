@@ -1,0 +1,70 @@
+//! Decides whether a task needs an operator, and says why without quoting its program: alarms and bundles leave the site.
+
+use super::definition::Definition;
+use super::ledger::{End, Outcome};
+use super::state::Task;
+
+/// A run that reaches no program for this long will not recover by itself, and its row comes only when `late` is over.
+const UNREACHED_MS: u64 = 60_000;
+/// A command that always runs is restarted at once. It fails if it ends with an error so often,
+const RESTARTS: usize = 3;
+/// within this time.
+const RESTARTS_MS: u64 = 10 * 60_000;
+
+/// How a run ended, in words of our own.
+#[must_use]
+pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
+    let is_called = definition.call.is_some();
+    let status = note.split(' ').next().and_then(|word| word.parse::<u16>().ok()).filter(|it| (300..600).contains(it));
+    let words = match (outcome, status) {
+        (Outcome::Ok | Outcome::Skipped, _) => return None,
+        (Outcome::Failed, Some(status)) if is_called => return Some(format!("its program answered {status}")),
+        (Outcome::Failed, _) => "its program reported a failure",
+        (Outcome::Unknown, _) => "its program began and did not report an end in time",
+        (Outcome::Missed, _) if note.contains("may_call") => "`may_call` does not allow its address",
+        (Outcome::Missed, _) if is_called => "no machine reached its program in time",
+        (Outcome::Missed, _) => "no program took the run in time",
+    };
+    Some(words.to_owned())
+}
+
+/// Why the task fails now. A pause tells that the operator knows.
+#[must_use]
+pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
+    if task.paused {
+        return None;
+    }
+    let mut ends = task.rows.all().iter().rev().map(|row| &row.end).filter(|end| end.outcome != Outcome::Skipped);
+    let words = |end: &End| reason(&task.definition, end.outcome, &end.note);
+    if task.definition.is_always() {
+        let is_recent_failure =
+            |end: &&End| end.outcome == Outcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS;
+        return ends.take_while(is_recent_failure).nth(RESTARTS - 1).and_then(words);
+    }
+    let unreached = task.run.as_ref().filter(|run| {
+        // A try that has run for a while has reached its program.
+        let is_running = run.current.as_ref().is_some_and(|it| now_ms.saturating_sub(it.began_ms) > UNREACHED_MS / 6);
+        let is_late = now_ms.saturating_sub(run.tick_ms) > UNREACHED_MS;
+        is_late && !is_running && run.last_try.is_none() && !run.end.note.is_empty()
+    });
+    unreached.map(|run| &run.end).or_else(|| ends.next()).and_then(words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Outcome, reason};
+    use crate::tasks::definition::Document;
+
+    #[test]
+    fn a_reason_has_the_status_of_a_call_and_no_word_of_the_program() {
+        let task = |call: Option<&str>| {
+            Document { every: Some("1d".to_owned()), call: call.map(str::to_owned), ..Document::default() }
+                .parse()
+                .unwrap()
+        };
+        let (called, of_worker) = (task(Some("http://127.0.0.1/")), task(None));
+        assert_eq!(reason(&called, Outcome::Failed, "500 patient 4711").unwrap(), "its program answered 500");
+        assert_eq!(reason(&of_worker, Outcome::Failed, "471 patients").unwrap(), "its program reported a failure");
+        assert_eq!(reason(&called, Outcome::Skipped, "500"), None);
+    }
+}
