@@ -34,7 +34,7 @@ async fn every_change_says_who_made_it_and_from_where() {
         ("DELETE", "/v1/tokens/t", json!(null), "removes token 2, `t`"),
         ("PUT", "/v1/users/ann", json!({ "password": "tall ships at dawn", "scopes": ["admin"] }), "sets user `ann`"),
         ("PUT", "/v1/users/bob", json!({ "scopes": ["data"] }), "sets user `bob` without a password for data"),
-        ("PUT", "/v1/users/bob", json!({ "scopes": ["operate"] }), "sets what user `bob` may do to operate"),
+        ("PUT", "/v1/users/bob", json!({ "scopes": ["operate"] }), "changes user `bob`: rights from data to operate"),
         ("POST", "/v1/sign-in-links", json!({ "user": "bob" }), "makes a one-time sign-in link for user `bob`"),
         ("DELETE", "/v1/users/bob", json!(null), "removes user `bob`"),
         ("POST", "/v1/log-level", level, "logs `h2` at level debug on all nodes until 2"),

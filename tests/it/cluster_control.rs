@@ -326,9 +326,16 @@ const PATIENCE_OF_A_WRITER: Duration = Duration::from_secs(3);
 
 /// The times to live that the history tells of one bucket, in its order.
 fn told_of(history: &[Value], number: usize) -> Vec<u64> {
-    let begin = format!("sets bucket `w{number}`:");
-    let of = history.iter().filter_map(|entry| entry["what"].as_str()).filter(|what| what.starts_with(&begin));
-    let ttl = |what: &str| what.split("ttl ").nth(1)?.split(" ms").next()?.parse::<u64>().ok();
+    let name = format!(" bucket `w{number}`:");
+    let of = history.iter().filter_map(|entry| entry["what"].as_str()).filter(|what| what.contains(&name));
+    // The first entry says "ttl 1000 ms", and the later ones "ttl from 1s to 2s".
+    let ttl = |what: &str| {
+        let ttl = what.split("ttl ").nth(1)?;
+        let ms = ttl
+            .split_once(" to ")
+            .map_or_else(|| Some(format!("{}ms", ttl.split(" ms").next()?)), |(_, to)| Some(to.to_owned()));
+        ringfort_base::time::parse_duration_ms(&ms?).ok()
+    };
     of.map(|what| ttl(what).unwrap_or_else(|| panic!("{what}")) / 1000).collect()
 }
 

@@ -146,7 +146,7 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
     cluster.signal(VICTIM, Signal::KILL);
     let alarm = eventually("it is told what the last try says", async || {
         let alarm = told(&cluster, 0, "member_vanished").await?["alarm"].clone();
-        alarm["cause"].as_str()?.contains("says that").then_some(alarm)
+        alarm["cause"].as_str()?.contains("refuses connections").then_some(alarm)
     })
     .await;
     let cause = alarm["cause"].as_str().unwrap();
@@ -186,7 +186,7 @@ async fn who_begins_anew_in_an_empty_directory_is_told_as_a_stranger_at_its_own_
         let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "").await.json();
         let mut all = all["alarms"].as_array()?.clone().into_iter();
         all.find(|told| {
-            told["alarm"]["cause"].as_str().is_some_and(|cause| cause.contains("another one answers at its"))
+            told["alarm"]["cause"].as_str().is_some_and(|cause| cause.contains("Another node answers at its"))
         })
     })
     .await;

@@ -282,7 +282,7 @@ async fn of_rows_with_one_key_the_last_one_counts_and_nobody_loses_rows_unasked(
     let rows = "registry,id,n\nMA-L,a,1\nMA-L,b,2\nMA-L,a,3\n";
     let refused = import(&owner, "r", "format=csv", rows).await;
     assert_eq!(refused.problem(), (422, "unsuitable".to_owned()));
-    assert!(refused.text().contains("`registry`, is not unique: line 3 has `MA-L`"), "{}", refused.text());
+    assert!(refused.text().contains("`registry`, is not unique: line 3 repeats `MA-L`"), "{}", refused.text());
     assert_eq!(get(&owner, "/v1/buckets").await.json()["buckets"], json!([]), "no bucket is left behind");
     for query in ["format=csv&key=id", "format=csv&key=id&existing=keep"] {
         let report = import(&owner, "r", query, rows).await.json();

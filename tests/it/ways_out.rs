@@ -334,11 +334,12 @@ async fn a_signed_address_is_used_as_given() {
 async fn a_refused_login_pauses_the_queue_until_the_password_is_set() {
     let site = Site::start(&["relay", "starttls", "10000000"]).await;
     let node = site.node(&[]).await;
-    for (key, value) in site.mail_settings() {
+    // Neither the mail of an alarm nor the first check of the login may meet the changed password before the bundle does.
+    for (key, value) in site.mail_settings().into_iter().filter(|(key, _)| *key != "mail_to") {
         set(&node, key, value).await;
     }
     set(&node, "support_mail", format!("{ANN}, {BOB}")).await;
-    site.ok(&["config", "test", "mail"]);
+    eventually("the check", async || site.events("login").iter().any(|login| login["ok"] == true).then_some(())).await;
     let logins = || site.events("login").iter().filter(|login| login["ok"] == false).count();
     let before = logins();
     fs::write(site.path("password"), "changed-at-the-relay").unwrap();
