@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::routing;
 use axum::{Extension, Json};
 use futures_util::future::join_all;
+use ringfort_http::gate;
 use ringfort_http::refusals;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -205,6 +206,9 @@ pub async fn batch(
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
+    if let Some(bearer) = gate::bearer(&parts.headers).filter(|_| caller.device.is_some()) {
+        node.fleets().charge(bearer, ops.len().saturating_sub(1));
+    }
     let room = AtomicUsize::new(BATCH_ANSWER_BYTES_MAX);
     let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &room))).await;
     Ok(Json(Answers { results: answers }))
@@ -245,11 +249,7 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -
 fn allowed(caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
     caller.check(need)?;
     let key = key(op)?;
-    if caller.reaches(&op.bucket, key.as_bytes()) {
-        Ok(key)
-    } else {
-        Err(caller.out_of_reach("this key is outside").into())
-    }
+    if caller.may_at(need, &op.bucket, &key) { Ok(key) } else { Err(caller.out_of_reach("this key is outside").into()) }
 }
 
 fn key(op: &Op<'_>) -> Result<Key, Problem> {

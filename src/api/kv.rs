@@ -278,7 +278,9 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
             }
             Ok(response)
         }
-        Err(refused @ NodeError::Refused(Refusal::TooManySiblings)) if parts.extensions.get().is_some_and(may_read) => {
+        Err(refused @ NodeError::Refused(Refusal::TooManySiblings))
+            if parts.extensions.get().is_some_and(|caller| may_read(caller, &bucket, &key)) =>
+        {
             Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
         }
         Err(error) => Err(error.into()),
@@ -294,8 +296,8 @@ pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
 }
 
 /// The gate has checked that the caller reaches the key, but only for a write.
-fn may_read(caller: &Caller) -> bool {
-    caller.may(Need::ReadValues)
+fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
+    caller.may_at(Need::ReadValues, bucket, key)
 }
 
 /// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
@@ -352,7 +354,8 @@ fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Ve
         return Err(Problem::bad_request("bad_idempotency_key", detail));
     }
     // The number that the audit chains too: it never changes.
-    Ok(Some([&[caller.via as u8], caller.name.as_bytes(), b"\0", key.as_bytes()].concat()))
+    let device = caller.device.as_ref().map(|device| format!("/{}", device.id)).unwrap_or_default();
+    Ok(Some([&[caller.via as u8], caller.name.as_bytes(), device.as_bytes(), b"\0", key.as_bytes()].concat()))
 }
 
 pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Problem> {

@@ -17,6 +17,7 @@ mod describe;
 pub mod documents;
 pub mod endpoint;
 pub mod events;
+mod fleets;
 mod indexes;
 pub mod kv;
 mod lists;

@@ -109,6 +109,7 @@ fn refusals(need: Need) -> Vec<(u16, &'static str, Content)> {
     ];
     if need != Need::Nothing {
         refusals.push((401, "A token is needed, or this one is not valid", Content::Problem));
+        refusals.push((429, "This device of a fleet sends too many requests", Content::Problem));
         refusals.push((403, "The token's scopes are not enough, or it is limited to other data", Content::Problem));
         let unavailable = if matches!(need, Need::Operate | Need::Admin) {
             "Too much is under way, the node is stopping, or it has no contact with the control group and cannot tell \

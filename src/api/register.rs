@@ -186,6 +186,9 @@ async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, ur
     let life = Life::parse("as", Query::parse(&uri, &["as"])?.text("as")?.unwrap_or_default())?;
     // The answer is the state.
     caller.check(Need::ReadValues)?;
+    if !caller.may_at(Need::ReadValues, &name, &id) {
+        return Err(caller.out_of_reach("to take an id is to read its state too").into());
+    }
     Ok(match node.registers().take(&name, &id, &life).await? {
         Take::Taken { fence, etag, state } => served(state.as_ref(), fence, Some(&etag)),
         Take::Held(view) => held(*view),

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::changes;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use crate::fleets;
 use crate::machine;
 use crate::monitoring;
 use crate::settings;
@@ -44,6 +45,7 @@ static FILES: &[&Routes] = &[
     &crashes::ROUTES,
     &documents::ROUTES,
     &events::ROUTES,
+    &fleets::ROUTES,
     &indexes::ROUTES,
     &logs::ROUTES,
     &machine::ROUTES,

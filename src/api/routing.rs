@@ -4,6 +4,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
+use ringfort_proto::access::fleet;
 use serde_json::{Value, json};
 
 use crate::describe::{Content, Described};
@@ -131,7 +132,7 @@ async fn follow(
                     .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
                 Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response())
             }
-            Target::Value { bucket, key } if !caller.reaches(&bucket, &key) => {
+            Target::Value { bucket, key } if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) => {
                 Err(caller.out_of_reach("this path leads outside").into())
             }
             Target::Value { bucket, key } => {

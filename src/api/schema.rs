@@ -26,7 +26,7 @@ pub fn security() -> Value {
     let session =
         "Of a sign-in at the console; over plain HTTP on loopback the cookie is `ringfort-` and the cluster's id";
     json!({
-        "bearer": { "type": "http", "scheme": "bearer", "description": "A token of `ringfort token create`" },
+        "bearer": { "type": "http", "scheme": "bearer", "description": "A token of `ringfort token create`, or the JWT of a device in a fleet" },
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort", "description": session },
     })
 }
@@ -44,6 +44,8 @@ pub fn path_parameter(route: &str, parameter: &str) -> Value {
         "name" if route.starts_with("/v1/settings/") => {
             (of("text"), "The key of the setting; for a test, also its group", "backup_keep")
         }
+        "name" if route.starts_with("/v1/fleets/") => (of("bucket_name"), "The fleet", "meters"),
+        "id" if route.starts_with("/v1/fleets/") => (of("text"), "The device", "meter-7"),
         "name" if route.starts_with("/v1/sinks/") => (of("bucket_name"), "The sink", "erp"),
         "name" if route.starts_with("/v1/sources/") => (of("bucket_name"), "The source", "stations"),
         "name" if route.starts_with("/v1/tasks/") => (of("bucket_name"), "The task", "nightly"),

@@ -4,6 +4,7 @@
 pub mod allocator;
 pub mod backoff;
 pub mod busy;
+pub mod cgroup;
 pub mod checksum;
 pub mod codec;
 pub mod compressed;

@@ -16,6 +16,14 @@ impl<T> From<T> for Shared<T> {
     }
 }
 
+impl<T> Shared<T> {
+    /// To keep the value beyond this state, and to see cheaply whether it has changed.
+    #[must_use]
+    pub fn arc(&self) -> &Arc<T> {
+        &self.0
+    }
+}
+
 impl<T> Deref for Shared<T> {
     type Target = T;
 

@@ -131,6 +131,21 @@ impl Client {
         Self { target, ..self.clone() }
     }
 
+    /// The same as a device among many: each connection has a full handshake.
+    #[must_use]
+    pub fn as_device(&self, keeps_token: bool) -> Self {
+        let fresh = |trust: &Trust| {
+            let mut config = rustls::ClientConfig::clone(&trust.config);
+            config.resumption = rustls::client::Resumption::disabled();
+            Trust { config: Arc::new(config), whom: trust.whom.clone() }
+        };
+        Self {
+            target: self.target.clone(),
+            token: self.token.clone().filter(|_| keeps_token),
+            trust: self.trust.as_ref().map(fresh),
+        }
+    }
+
     /// The machine.
     #[must_use]
     pub fn target(&self) -> &Target {

@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::documents;
+use crate::fleets;
 use crate::indexes;
 use crate::machine;
 use crate::monitoring;
@@ -89,6 +90,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
         Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
         Command::Token(command) => admin::token(&client()?, command, as_json).await,
+        Command::Fleet(command) => fleets::run(command, client, as_json).await,
         Command::User(command) => admin::user(&client()?, command, as_json).await,
         Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,
         Command::Refused => monitoring::refused(&client()?, as_json).await,

@@ -27,6 +27,7 @@ pub mod documents;
 pub mod event_stream;
 pub mod events;
 pub mod fields;
+mod fleets;
 pub mod indexes;
 pub mod install;
 mod invite;
@@ -152,7 +153,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("Tasks", &["alone", "task", "programs"]),
-    ("Access", &["user", "token", "audit", "ca", "certificate"]),
+    ("Access", &["user", "token", "fleet", "audit", "ca", "certificate"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
 ];
@@ -320,6 +321,9 @@ pub enum Command {
     /// Make, list and remove tokens of devices and programs
     #[command(subcommand)]
     Token(admin::TokenCommand),
+    /// Devices that each have a token and a part of the data of their own
+    #[command(subcommand)]
+    Fleet(fleets::FleetCommand),
     /// Add, list and remove people who sign in
     #[command(subcommand)]
     User(admin::UserCommand),

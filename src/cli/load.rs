@@ -7,6 +7,7 @@ use clap::Args;
 use hyper::body::Bytes;
 use hyper::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
+use ringfort_base::open_files;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape, full};
@@ -16,22 +17,23 @@ use crate::load::tally::{Tally, Verdict, milliseconds};
 use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::CONNECTIONS_MAX;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, rng, time};
 
 mod fill;
+mod fleet;
 mod lanes;
 mod plan;
 mod tally;
 mod timer;
+mod waiters;
 
 /// Requests a second that a load run may ask for: more than two of the fastest machines would exchange.
 const LOAD_RATE_MAX: u32 = 1_000_000;
 /// Seconds of a load run: a day, the longest cycle of a site.
 const LOAD_SECONDS_MAX: u64 = 24 * 3600;
-/// Connections of a load run: as many as a node serves at once.
-const LOAD_CONNECTIONS_MAX: usize = CONNECTIONS_MAX;
+/// Connections of a load run, of each kind: one address has no more ports.
+const LOAD_CONNECTIONS_MAX: usize = 60_000;
 /// Simulated devices: ids of twelve digits still fit a key many times over.
 const LOAD_DEVICES_MAX: u64 = 1_000_000_000_000;
 
@@ -69,6 +71,18 @@ pub struct LoadArguments {
     /// First write a value for every device
     #[arg(long)]
     fill: bool,
+    /// Give each device a token of its own, in a fleet that lasts for this run; needs --url and the scope admin
+    #[arg(long)]
+    fleet: bool,
+    /// Open a new connection for each request, over HTTPS with a full handshake
+    #[arg(long)]
+    new_connections: bool,
+    /// So many further devices connect at once, and then wait in long polls
+    #[arg(long, default_value_t = 0, value_name = "COUNT")]
+    waiting: usize,
+    /// Each device writes once and reads once, in turn; the run ends when all have
+    #[arg(long, conflicts_with = "mix")]
+    once: bool,
     /// Repeat the schedule of an earlier run [default: a new one, printed]
     #[arg(long)]
     seed: Option<u64>,
@@ -83,6 +97,9 @@ impl LoadArguments {
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
             return Err(bad("--connections", LOAD_CONNECTIONS_MAX));
         }
+        if self.waiting > LOAD_CONNECTIONS_MAX {
+            return Err(bad("--waiting", LOAD_CONNECTIONS_MAX));
+        }
         if !(1..=VALUE_BYTES_MAX).contains(&self.size) {
             return Err(bad("--size", VALUE_BYTES_MAX));
         }
@@ -95,14 +112,21 @@ impl LoadArguments {
             None => rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?,
         };
         let length = Duration::from_secs(self.seconds);
-        Ok(Shape { rate: self.rate, length, mix: self.mix, devices: self.devices, seed })
+        Ok(Shape { rate: self.rate, length, mix: self.mix, devices: self.devices, seed, is_in_turn: self.once })
     }
 
     fn work(&self) -> Result<Work, Failure> {
         let mut random = vec![0; (POOL_BYTES + self.size).div_ceil(4) * 3];
         rng::fill(&mut random).map_err(|error| Failure::io("randomness", &error))?;
         let pool = Bytes::from(codec::base64(&random));
-        Ok(Work { path: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())), pool, size: self.size })
+        Ok(Work {
+            path: format!("/v1/kv/{}/device-", escape(self.bucket.as_bytes())),
+            pool,
+            size: self.size,
+            fleet: None,
+            reconnects: self.new_connections,
+            reads_back: self.once,
+        })
     }
 
     fn headline(&self, client: &Client, shape: Shape) -> String {
@@ -115,7 +139,7 @@ impl LoadArguments {
             self.seconds,
             self.connections,
             client.target(),
-            self.mix,
+            if self.once { 50 } else { self.mix },
             self.devices,
             self.size,
             shape.seed
@@ -131,7 +155,7 @@ impl LoadArguments {
             "connections": self.connections,
             "size": self.size,
             "bucket": self.bucket,
-            "seed": shape.seed,
+            "seed": shape.seed, "fleet": self.fleet, "new_connections": self.new_connections, "waiting": self.waiting, "once": self.once,
         })
     }
 }
@@ -144,14 +168,32 @@ impl LoadArguments {
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> Done {
     arguments.check()?;
     let shape = arguments.shape()?;
-    let work = arguments.work()?;
+    let mut work = arguments.work()?;
+    let _as_many_as_may_be = open_files::raise_limit();
     let made = prepare(client, &arguments.bucket).await?;
     if arguments.fill {
         fill::fill(client, &arguments.bucket, arguments.devices, arguments.size).await?;
     }
     output::note(arguments.headline(client, shape));
-    let run = Run::open(client, &work, Plan::new(shape), shape.length, arguments.connections).await?;
-    let tally = measure(run, shape.length).await?;
+    if arguments.fleet {
+        work.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
+    }
+    let devices = client.as_device(!arguments.fleet);
+    let waiters = waiters::Waiters::new(&devices, &work);
+    let measured = async {
+        measure(
+            Run::open(&devices, &work, Plan::new(shape), shape.length, arguments.connections).await?,
+            &waiters,
+            arguments.waiting,
+            shape.length,
+        )
+        .await
+    }
+    .await;
+    if let Some(fleet) = &work.fleet {
+        fleet.remove(client).await;
+    }
+    let (tally, waited) = (measured?, waiters.report(arguments.waiting));
     if as_json {
         let mut document = tally.json();
         if let Some(members) = document.as_object_mut() {
@@ -159,15 +201,19 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
             members.insert("node".to_owned(), client.target().to_string().into());
             members.insert("open_loop".to_owned(), (arguments.rate > 0).into());
             members.insert("bucket_made".to_owned(), made.into());
+            members.extend((arguments.waiting > 0).then(|| ("waiting".to_owned(), json!(waited))));
         }
         output::json(&document);
     } else {
         output::table(&tally.rows());
         tally.sentences().iter().for_each(output::line);
+        if arguments.waiting > 0 {
+            output::line(waited);
+        }
     }
     let bucket = &arguments.bucket;
     output::note(format_args!("bucket {bucket} stays; remove it and its data with: ringfort bucket rm {bucket}"));
-    judge(&tally)
+    judge(&tally).and_then(|()| waited.judge())
 }
 
 /// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where it is there.
@@ -214,15 +260,21 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
 }
 
 /// Runs to the end or until Ctrl-C, with the figures so far on standard error.
-async fn measure(run: Run<'_>, length: Duration) -> Result<Tally, Failure> {
+async fn measure(
+    run: Run<'_>,
+    waiters: &waiters::Waiters<'_>,
+    waiting: usize,
+    length: Duration,
+) -> Result<Tally, Failure> {
     let interrupted = tokio::select! {
-        worked = run.work_off() => {
-            worked.map_err(|error| Failure::io("waiting for a request's time", &error))?;
-            false
-        }
-        _ = tokio::signal::ctrl_c() => true,
-        never = show_progress(&run, length) => match never {},
-    };
+            worked = run.work_off() => {
+                worked.map_err(|error| Failure::io("waiting for a request's time", &error))?;
+                false
+            }
+            _ = tokio::signal::ctrl_c() => true,
+            never = waiters.run(waiting) => match never {},
+    never = show_progress(&run, length) => match never {},
+        };
     Ok(run.end(interrupted))
 }
 

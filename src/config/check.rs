@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ringfort_base::limits::CONNECTIONS_MAX;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -56,6 +57,11 @@ pub(super) fn check_layout_commit(value: &str) -> Result<(), String> {
 pub(super) fn check_weight(value: &str) -> Result<(), String> {
     let good = value.parse::<u32>().is_ok_and(|weight| weight <= NODE_WEIGHT_MAX);
     good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 0 to {NODE_WEIGHT_MAX}"))
+}
+
+pub(super) fn check_connections(value: &str) -> Result<(), String> {
+    let good = value.is_empty() || value.parse().is_ok_and(|count| (1..=CONNECTIONS_MAX).contains(&count));
+    good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 1 to {CONNECTIONS_MAX}"))
 }
 
 /// A level, or targets with levels: `warn,ringfort::http=debug`. A word alone that is no level would mute all others.

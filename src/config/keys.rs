@@ -1,5 +1,6 @@
 //! Every key of the configuration. None holds a secret: at most the path of a file that does.
 
+use crate::check::check_connections;
 use crate::check::{
     check_advertise, check_any, check_backup_every, check_backup_keep, check_layout_commit, check_listen, check_log,
     check_may_call, check_name, check_names, check_node_name, check_origins, check_path, check_path_or_empty,
@@ -19,7 +20,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 37] = [
+pub(super) const KEYS: [KeyDefinition; 39] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -68,6 +69,20 @@ pub(super) const KEYS: [KeyDefinition; 37] = [
         help: "the most bytes of content in one TLS record, for devices with small buffers: 512 to 16384",
         live: false,
         check: check_record_bytes,
+    },
+    KeyDefinition {
+        name: "connections_max",
+        default: "",
+        help: "the most connections of devices at once; default: by this machine's memory and its limit of open files",
+        live: false,
+        check: check_connections,
+    },
+    KeyDefinition {
+        name: "connections_per_address",
+        default: "1000",
+        help: "the most connections from one address; raise it for devices behind NAT",
+        live: false,
+        check: check_connections,
     },
     KeyDefinition {
         name: "cors_origins",

@@ -24,6 +24,7 @@ pub mod crashes;
 pub mod data;
 mod definition;
 pub mod documents;
+mod fleets;
 pub mod form;
 pub mod inside;
 pub mod live;
@@ -249,6 +250,13 @@ static ROUTES: &[Route] = &[
     Route::new("POST", "/settings/tokens", Need::Admin, "Make a token; its secret is shown once", || post(tokens::add)),
     Route::new("GET", tokens::ONE, Need::Admin, "One token", || get(tokens::show)),
     Route::new("POST", tokens::REMOVE, Need::Admin, "Remove a token", || post(tokens::remove)),
+    Route::new("GET", fleets::LIST, Need::Admin, "All fleets", || get(fleets::list)),
+    Route::new("POST", fleets::LIST, Need::Admin, "Create a fleet", || post(fleets::create)),
+    Route::new("GET", fleets::ONE, Need::Admin, "One fleet and its blocked devices", || get(fleets::show)),
+    Route::new("POST", fleets::ONE, Need::Admin, "Change a fleet", || post(fleets::change)),
+    Route::new("POST", fleets::REMOVE, Need::Admin, "Remove a fleet", || post(fleets::remove)),
+    Route::new("GET", fleets::DEVICE, Need::Admin, "One device", || get(fleets::device)),
+    Route::new("POST", fleets::DEVICE, Need::Admin, "Block a device, or unblock it", || post(fleets::block)),
     Route::new("GET", "/settings/invites", Need::Admin, "Open invites", || get(invites::list)),
     Route::new("POST", "/settings/invites/{id}/remove", Need::Admin, "Remove an invite", || post(invites::remove)),
     Route::new("GET", certificates::PATH, Need::Observe, "Authority and certificate", || get(certificates::show)),

@@ -150,7 +150,7 @@ const MENU: [Entry; 7] = [
 ];
 
 /// Tabs of the sections that have more than one page.
-const TABS: [Entry; 30] = [
+const TABS: [Entry; 31] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -171,6 +171,7 @@ const TABS: [Entry; 30] = [
     entry(Section::Activity, "Support", "/support", Need::Observe),
     entry(Section::Access, "Users", "/settings/users", Need::Admin),
     entry(Section::Access, "Tokens", "/settings/tokens", Need::Admin),
+    entry(Section::Access, "Fleets", "/fleets", Need::Admin),
     entry(Section::Access, "Invites", "/settings/invites", Need::Admin),
     entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
     entry(Section::Access, "Your password", "/settings/password", Need::Admin),
@@ -260,7 +261,7 @@ impl Page {
     /// The frame of one page.
     #[must_use]
     pub fn new(node: &Node, visit: &Visit, section: Section, title: impl Into<String>) -> Self {
-        let observes = visit.caller.may(Need::Observe) && visit.caller.only.is_empty();
+        let observes = visit.caller.may(Need::Observe) && !visit.caller.is_limited();
         // A device's token opens no page; a person keeps the way out, and to the password.
         let known = observes || visit.caller.via == Via::Session;
         Self {

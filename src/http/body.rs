@@ -2,9 +2,12 @@
 //! never more of them in memory than the node has room for.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use axum::body::HttpBody;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt;
@@ -68,7 +71,13 @@ pub async fn whole(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> 
         if all.len() < TRUSTED_BYTES && all.len() + piece.len() >= TRUSTED_BYTES {
             all.reserve_exact(announced.saturating_sub(all.len()));
         }
-        all.extend_from_slice(&piece);
+        // A small body mostly is one piece with a buffer of its own, which is then taken over.
+        if all.is_empty() && piece.len() == announced && piece.is_unique() {
+            all = piece.into();
+            all.shrink_to_fit();
+        } else {
+            all.extend_from_slice(&piece);
+        }
     }
     Ok(Whole { bytes: all.into(), _room: room })
 }
@@ -117,7 +126,12 @@ impl Arriving {
     /// The next bytes; `None` at the end.
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Problem> {
         loop {
-            let frame = timeout(self.patience(), self.body.frame()).await.map_err(|_elapsed| too_slow())?;
+            let frame = match std::future::poll_fn(|context| Poll::Ready(Pin::new(&mut self.body).poll_frame(context)))
+                .await
+            {
+                Poll::Ready(frame) => frame,
+                Poll::Pending => timeout(self.patience(), self.body.frame()).await.map_err(|_elapsed| too_slow())?,
+            };
             let Some(frame) = frame else { return Ok(None) };
             // Trailers carry nothing we want, and frames without bytes are not progress.
             if let Ok(bytes) = frame.map_err(broken)?.into_data()

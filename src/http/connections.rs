@@ -7,11 +7,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use ringfort_node::connections::ConnectionLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::connection::OpenConnection;
-use ringfort_base::limits::{ANSWER_PATIENCE, CONNECTIONS_PER_ADDRESS_MAX};
+use ringfort_base::limits::ANSWER_PATIENCE;
 use ringfort_base::time;
 
 /// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
@@ -19,8 +20,8 @@ const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 /// Answers waiting at once for room among those in flight; each is in memory already.
 const ANSWERS_WAITING_MAX: usize = 32;
 
-/// Of all connections, the share that makes room at once: choosing them means looking at all.
-const LEAVE_AT_ONCE: usize = 64;
+/// One in so many connections makes room at once: choosing them means looking at all.
+const LEAVE_ONE_IN: usize = 150;
 /// Readers cut at once for the room that their answers take.
 const CUT_AT_ONCE: usize = 8;
 
@@ -47,10 +48,6 @@ impl Origin {
             }
         }
     }
-
-    fn max(self) -> usize {
-        if self == Self::Loopback { usize::MAX } else { CONNECTIONS_PER_ADDRESS_MAX }
-    }
 }
 
 /// All connections of a node's listeners, the control socket's not among them.
@@ -59,6 +56,7 @@ pub struct ConnectionTable(Arc<Shared>);
 
 struct Shared {
     max: usize,
+    per_address: usize,
     places: Arc<Semaphore>,
     open: Mutex<OpenConnections>,
     answers: Arc<Semaphore>,
@@ -93,11 +91,11 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionTable {
-    /// Of at most so many connections.
     #[must_use]
-    pub fn new(max: usize) -> Self {
+    pub fn new(ConnectionLimits { all: max, per_address }: ConnectionLimits) -> Self {
         Self(Arc::new(Shared {
             max,
+            per_address,
             places: Arc::new(Semaphore::new(max)),
             open: Mutex::default(),
             answers: Arc::new(Semaphore::new(ANSWER_BYTES_IN_FLIGHT_MAX)),
@@ -127,7 +125,7 @@ impl ConnectionTable {
     fn make_room_at(&self, origin: Origin) -> Option<()> {
         let mut open = self.open();
         let Some(of_origin) = open.by_origin.get_mut(&origin) else { return Some(()) };
-        if of_origin.len() < origin.max() {
+        if origin == Origin::Loopback || of_origin.len() < self.0.per_address {
             return Some(());
         }
         let idlest =
@@ -157,8 +155,11 @@ impl ConnectionTable {
         let mut idle: Vec<_> = all
             .filter_map(|(origin, (number, connection))| Some((connection.rests_since(now)?, origin, *number)))
             .collect();
-        idle.sort_unstable();
-        for (_, origin, number) in idle.into_iter().take(LEAVE_AT_ONCE.min(self.0.max / 10 + 1)) {
+        let leaving = self.0.max / LEAVE_ONE_IN + 1;
+        if idle.len() > leaving {
+            idle.select_nth_unstable(leaving);
+        }
+        for (_, origin, number) in idle.into_iter().take(leaving) {
             if let Some(connection) = open.by_origin.get_mut(&origin).and_then(|of_origin| of_origin.remove(&number)) {
                 connection.send_away();
             }
@@ -206,7 +207,7 @@ mod tests {
 
     use super::ANSWER_BYTES_IN_FLIGHT_MAX;
     use super::{ConnectionTable, Origin};
-    use ringfort_base::limits::CONNECTIONS_PER_ADDRESS_MAX;
+    use ringfort_base::limits::CONNECTIONS_PER_ADDRESS;
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -226,10 +227,10 @@ mod tests {
 
     #[tokio::test]
     async fn past_its_share_an_address_makes_room_among_its_own() {
-        let connections = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
+        let connections = ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
         let other = connections.admit(address("192.0.2.9")).await.unwrap();
         let mut slots = Vec::new();
-        for _ in 0..CONNECTIONS_PER_ADDRESS_MAX {
+        for _ in 0..CONNECTIONS_PER_ADDRESS {
             slots.push(connections.admit(address("192.0.2.1")).await.unwrap());
         }
         // The first is busy, so it is the second that goes.
@@ -242,9 +243,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_whose_connections_are_all_busy_gets_no_more() {
-        let connections = ConnectionTable::new(CONNECTIONS_PER_ADDRESS_MAX + 10);
+        let connections = ConnectionTable::new(super::ConnectionLimits::of(CONNECTIONS_PER_ADDRESS + 10));
         let mut slots = Vec::new();
-        for _ in 0..CONNECTIONS_PER_ADDRESS_MAX {
+        for _ in 0..CONNECTIONS_PER_ADDRESS {
             let slot = connections.admit(address("2001:db8::1")).await.unwrap();
             slots.push((slot.connection.begin(), slot));
         }
@@ -254,7 +255,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn in_a_full_house_the_idlest_makes_room_and_leaves_at_once() {
-        let connections = ConnectionTable::new(20);
+        let connections = ConnectionTable::new(super::ConnectionLimits::of(20));
         let mut slots = Vec::new();
         for _ in 0..20 {
             slots.push(connections.admit(address("127.0.0.1")).await.unwrap());
@@ -274,7 +275,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_without_room_cuts_the_reader_that_let_its_own_wait() {
-        let connections = ConnectionTable::new(20);
+        let connections = ConnectionTable::new(super::ConnectionLimits::of(20));
         let slot = connections.admit(address("127.0.0.1")).await.unwrap();
         let quick = connections.admit(address("127.0.0.1")).await.unwrap();
         let slow = slot.connection.begin();

@@ -13,6 +13,7 @@ use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use ringfort_node::fleets::{self, ShutOut};
 
 use crate::long_poll;
 use crate::problem::Problem;
@@ -28,6 +29,8 @@ use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::judge::TokenRefusal;
 
+/// A device in a tight loop ignores `Retry-After`. This wait keeps it from costing as much as its requests would.
+const TOO_FAST_PAUSE: Duration = Duration::from_millis(200);
 /// Nodes in the header that sends a device elsewhere: enough that one of them is there, and within any client's head.
 const NODES_TOLD_MAX: usize = 4;
 
@@ -201,9 +204,15 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
     }
     let on_loopback = peer.is_some_and(Peer::is_loopback);
     let need = if route.need == Need::Metrics && on_loopback { Need::Nothing } else { route.need };
-    let caller = identify(node, request, peer, need)?;
+    let caller = match identify(node, request, peer, need) {
+        Err(problem) if problem.status == StatusCode::TOO_MANY_REQUESTS => {
+            Box::pin(tokio::time::sleep(TOO_FAST_PAUSE)).await;
+            return Err(problem);
+        }
+        caller => caller?,
+    };
     let allowed = caller.check(need).map_err(Problem::from);
-    let allowed = allowed.and_then(|()| reach::check(&caller, route.touches, request.uri()));
+    let allowed = allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
     let enough = match allowed {
         Ok(()) => node.check_contact(&caller, need).await.map_err(Problem::from),
         Err(problem) => {
@@ -269,6 +278,9 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
             shut();
             unauthorized("this needs a token: `Authorization: Bearer …`")
         })?;
+        if fleets::is_device_token(bearer) {
+            return node.fleets().admit(bearer, from).map_err(|why| shut_out(node, why, from));
+        }
         return node.caller_of(bearer, from).map_err(|reason| {
             shut();
             refused(node, reason, "this token is not valid here")
@@ -297,6 +309,25 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
         tracing::info!(?reason, dropped, "a token or session was refused");
     }
     unauthorized(detail)
+}
+
+fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
+    match why {
+        ShutOut::Invalid(why) => {
+            node.refusals().note_token(TokenRefusal::Unknown, from);
+            refused(node, BadToken::Unknown, &why)
+        }
+        ShutOut::Blocked => {
+            Problem::new(StatusCode::UNAUTHORIZED, "device_blocked", "an admin has blocked this device")
+        }
+        ShutOut::TooFast { rate } => {
+            let detail = format!("this device may send {rate} requests a second; nothing was changed");
+            Problem {
+                retry_after_s: Some(1),
+                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail)
+            }
+        }
+    }
 }
 
 fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
@@ -334,28 +365,29 @@ pub fn bearer(headers: &HeaderMap) -> Option<&str> {
 
 /// What every answer carries unless its handler knows better: no guessing of types, no path in a referrer, and nothing
 /// that was answered to somebody in particular in a cache.
-pub(super) fn harden(response: &mut Response, cache: Option<&'static str>) {
+pub(super) fn harden(response: &mut Response, cache: Option<HeaderValue>) {
     // A 304 stands for the 200 that the client has: whatever else it says of caching would replace what that one said.
     let is_value = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-    let cache = if is_value { cache } else { Some("no-store") };
-    let mut default = |name: HeaderName, value| {
-        response.headers_mut().entry(name).or_insert_with(|| HeaderValue::from_static(value));
-    };
-    default(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-    default(header::REFERRER_POLICY, "same-origin");
+    let cache = if is_value { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
+    let headers = response.headers_mut();
+    headers.entry(header::X_CONTENT_TYPE_OPTIONS).or_insert(const { HeaderValue::from_static("nosniff") });
+    // A page of the console sets its own, and the policy of a value lets it load nothing.
+    if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
+        headers.entry(header::REFERRER_POLICY).or_insert(const { HeaderValue::from_static("same-origin") });
+    }
     if let Some(cache) = cache {
-        default(header::CACHE_CONTROL, cache);
+        headers.entry(header::CACHE_CONTROL).or_insert(cache);
     }
 }
 
-fn cache_of(route: &Route) -> Option<&'static str> {
+fn cache_of(route: &Route) -> Option<HeaderValue> {
     if route.need == Need::Nothing {
         None
     } else if route.operation == Operation::Get {
         // A value may be asked for again by its ETag.
-        Some("private, no-cache")
+        Some(const { HeaderValue::from_static("private, no-cache") })
     } else {
-        Some("no-store")
+        Some(const { HeaderValue::from_static("no-store") })
     }
 }
 

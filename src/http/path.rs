@@ -74,6 +74,9 @@ pub fn segment(path: &str, index: usize) -> Result<String, Problem> {
 /// # Errors
 /// A 400.
 pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
+    if !text.as_bytes().contains(&b'%') {
+        return Ok(text.as_bytes().to_vec());
+    }
     let mut rest = text;
     while let Some((_, after)) = rest.split_once('%') {
         let escape = after.as_bytes().first_chunk::<2>().is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));

@@ -3,13 +3,17 @@
 //! has not seen.
 
 use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
 use std::pin::pin;
+use std::task::{Poll, ready};
 
 use axum::body::HttpBody;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::ReadBuf;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -21,6 +25,8 @@ use ringfort_base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
 
 /// Read at once: most requests of devices with their values.
 const READ_BYTES: usize = 8 * 1024;
+/// Room for the head of a response.
+const HEAD_BYTES_USUAL: usize = 640;
 
 /// How the short way ended.
 pub enum Ended {
@@ -46,33 +52,35 @@ pub(super) async fn serve<S>(stream: &mut S, conversation: &Conversation, mut st
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut came, mut answer, stopped) = (BytesMut::new(), BytesMut::new(), stop.clone());
+    let (mut came, stopped) = (BytesMut::new(), stop.clone());
     let mut overstayed = pin!(conversation.connection.overstayed());
     let mut stopping = pin!(asked_to_stop(&mut stop));
     let mut is_first = true;
     loop {
         if came.is_empty() {
-            came.reserve(READ_BYTES);
             let reading = async {
                 // One that never begins to speak is given up; between two requests it may rest.
                 if is_first {
-                    timeout(HEAD_READ_TIMEOUT, stream.read_buf(&mut came)).await.unwrap_or(Ok(0))
+                    timeout(HEAD_READ_TIMEOUT, read(stream, &mut came)).await.unwrap_or(Ok(0))
                 } else {
-                    stream.read_buf(&mut came).await
+                    read(stream, &mut came).await
                 }
             };
-            let read = tokio::select! {
-                read = reading => read,
+            let bytes = tokio::select! { bytes = reading => bytes,
                 () = &mut stopping => return Ended::Over,
                 how = &mut overstayed => return how.into(),
             };
-            if read.unwrap_or(0) == 0 {
+            if bytes.unwrap_or(0) == 0 {
                 return Ended::Over;
             }
             is_first = false;
         }
         let Some(request) = simple::take(&mut came) else { return Ended::Library(came) };
-        let answering = pin!(async {
+        if came.is_empty() {
+            came = BytesMut::new();
+        }
+        // Boxed, so that a connection at rest does not carry its size.
+        let answering = Box::pin(async {
             let mut response = tokio::select! {
                 biased;
                 response = conversation.answer(request) => response?,
@@ -82,7 +90,7 @@ where
             if *stopped.borrow() {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            say(stream, response, &mut answer).await
+            say(stream, response).await
         });
         let is_last = tokio::select! {
             biased;
@@ -96,13 +104,25 @@ where
     }
 }
 
+/// Reads through the stack, so that a connection holds no buffer while it waits.
+async fn read<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) -> io::Result<usize> {
+    std::future::poll_fn(|context| {
+        let mut room = [MaybeUninit::uninit(); READ_BYTES];
+        let mut room = ReadBuf::uninit(&mut room);
+        ready!(Pin::new(&mut *stream).poll_read(context, &mut room))?;
+        came.extend_from_slice(room.filled());
+        Poll::Ready(Ok(room.filled().len()))
+    })
+    .await
+}
+
 /// Returns when the client no longer waits for the response. A client that has sent its next request still waits.
 async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
     if !came.is_empty() {
         return std::future::pending().await;
     }
     let since = Instant::now();
-    match stream.read_buf(came).await {
+    match read(stream, came).await {
         Ok(0) => {
             if let Some(patience) = half_close::patience(since.elapsed()) {
                 sleep(patience).await;
@@ -114,13 +134,11 @@ async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
 }
 
 /// Writes an answer; whether it is the last of the connection.
-async fn say<S: AsyncWrite + Unpin>(
-    stream: &mut S,
-    response: Response<Answer>,
-    buffer: &mut BytesMut,
-) -> io::Result<bool> {
+async fn say<S: AsyncWrite + Unpin>(stream: &mut S, response: Response<Answer>) -> io::Result<bool> {
     let (parts, mut body) = response.into_parts();
     let length = body.size_hint().exact().ok_or(io::ErrorKind::InvalidData)?;
+    let mut buffer =
+        Vec::with_capacity(HEAD_BYTES_USUAL + usize::try_from(length).unwrap_or(usize::MAX).min(ANSWER_PIECE_BYTES));
     let mut put = |text: &[u8]| buffer.extend_from_slice(text);
     put(b"HTTP/1.1 ");
     put(parts.status.as_str().as_bytes());
@@ -145,12 +163,11 @@ async fn say<S: AsyncWrite + Unpin>(
         let Ok(piece) = frame.map_err(io::Error::other)?.into_data() else { continue };
         buffer.extend_from_slice(&piece);
         if buffer.len() >= ANSWER_PIECE_BYTES {
-            stream.write_all(buffer).await?;
+            stream.write_all(&buffer).await?;
             buffer.clear();
         }
     }
-    stream.write_all(buffer).await?;
+    stream.write_all(&buffer).await?;
     stream.flush().await?;
-    buffer.clear();
     Ok(parts.headers.get(header::CONNECTION).is_some_and(|value| value == "close"))
 }

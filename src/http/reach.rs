@@ -2,6 +2,8 @@
 //! before the body is read and the handler starts. A route that declares nothing is closed to limited tokens.
 
 use axum::http::Uri;
+use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::scope::Need;
 
 use crate::problem::Problem;
 use crate::{path, query};
@@ -32,8 +34,8 @@ pub enum Touches {
 ///
 /// # Errors
 /// A 403; a 400 or 414 where the address names no data at all.
-pub fn check(caller: &Caller, touches: Touches, uri: &Uri) -> Result<(), Problem> {
-    if caller.only.is_empty() {
+pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result<(), Problem> {
+    if !caller.is_limited() {
         return Ok(());
     }
     let bucket = || path::segment(uri.path(), 2);
@@ -42,17 +44,20 @@ pub fn check(caller: &Caller, touches: Touches, uri: &Uri) -> Result<(), Problem
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;
-            (caller.reaches(&bucket, key.as_bytes()), "this key is outside")
+            (caller.reaches(need, &bucket, Target::Key(key.as_bytes())), "this key is outside")
         }
         Touches::Id => {
             let (bucket, id) = path::register_and_id(uri.path())?;
-            (caller.reaches(&bucket, id.as_bytes()), "this id is outside")
+            (caller.reaches(need, &bucket, Target::Key(id.as_bytes())), "this id is outside")
         }
         Touches::Keys => {
             let prefix = query::bytes_of(uri, "prefix")?.unwrap_or_default();
-            (caller.reaches(&bucket()?, &prefix), "ask for keys within that: `--prefix`, in the API `?prefix=`")
+            (
+                caller.reaches(need, &bucket()?, Target::Prefix(&prefix)),
+                "ask for keys within that: `--prefix`, in the API `?prefix=`",
+            )
         }
-        Touches::Bucket => (caller.reaches(&bucket()?, b""), "this needs the whole bucket"),
+        Touches::Bucket => (caller.reaches(need, &bucket()?, Target::Prefix(b"")), "this needs the whole bucket"),
         Touches::Definition => (caller.reaches_into(&bucket()?), "this bucket is outside"),
     };
     if reaches { Ok(()) } else { Err(caller.out_of_reach(why).into()) }
@@ -67,7 +72,8 @@ mod tests {
     fn status(only: &[&str], touches: Touches, uri: &str) -> u16 {
         let only = only.iter().map(|text| Area::parse(text).unwrap()).collect();
         let caller = Caller { only, ..Caller::anonymous(None) };
-        check(&caller, touches, &uri.parse().unwrap()).map_or_else(|problem| problem.status.as_u16(), |()| 200)
+        check(&caller, super::Need::ReadValues, touches, &uri.parse().unwrap())
+            .map_or_else(|problem| problem.status.as_u16(), |()| 200)
     }
 
     #[test]

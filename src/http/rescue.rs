@@ -75,7 +75,10 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
         Ok(()) => next.run(request).await,
         Err(problem) => refuse(&gate.rescue, problem, &RefusedRequest::of(&request)),
     };
-    gate::harden(&mut response, (route.need != Need::Nothing).then_some("no-store"));
+    gate::harden(
+        &mut response,
+        (route.need != Need::Nothing).then_some(axum::http::HeaderValue::from_static("no-store")),
+    );
     response
 }
 

@@ -16,12 +16,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, Response, StatusCode, header};
 use axum::response::IntoResponse;
+use bytes::BytesMut;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use ringfort_node::connections::ConnectionLimits;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
@@ -36,8 +38,8 @@ use crate::route::Served;
 use crate::tls::Tls;
 use crate::{answer, cors, handover, quick, tls};
 use ringfort_base::limits::{
-    ANSWER_PATIENCE, CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT,
-    KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT, OWNER_CONNECTIONS_MAX,
+    ANSWER_PATIENCE, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
+    OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::{open_files, pulse, time};
@@ -51,8 +53,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 const SEND_BUFFER_BYTES: u32 = 64 * 1024;
 /// Connections waiting to be accepted: as many as may begin while a burst is worked off.
 const LISTEN_QUEUE: u32 = 4096;
-/// Open files that are not connections: segments, tables of the index, sockets of our own.
-const OPEN_FILES_RESERVE: usize = 512;
+
 /// HTTP/2 streams of one connection.
 const H2_STREAMS_MAX: u32 = 128;
 /// HTTP/2 streams that a client may open and take back before they are served, before its connection is closed: an honest
@@ -108,7 +109,10 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
             Some(listener) => listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)),
             None => bind_tcp(listen.address),
         };
-        tcp.push((listener.map_err(failed)?, tls));
+        let listener = listener.map_err(failed)?;
+        // Small answers must not wait for more. Accepted sockets inherit it.
+        let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
+        tcp.push((listener, tls));
     }
     let mut no_control = None;
     let control = control.and_then(|path| match bind_control(path) {
@@ -179,14 +183,17 @@ impl Listeners {
     /// Serves until `stop` is true, then lets requests in flight finish, for a while.
     /// Whom it turns away before there is a request, `node` is told.
     pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
+        let limits =
+            node.as_ref().map_or_else(|| ConnectionLimits::of_machine(None), |node| node.permits().connections);
         let server = Server {
             served: Arc::new(served.into()),
             node,
-            connections: ConnectionTable::new(connections_max()),
+            connections: ConnectionTable::new(limits),
             stop: stop.clone(),
         };
         // The owner gets in also when everyone else's places are taken.
-        let owner = Server { connections: ConnectionTable::new(OWNER_CONNECTIONS_MAX), ..server.clone() };
+        let owner =
+            Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };
         let mut accepting = Vec::new();
         for (listener, tls) in self.tcp {
             let (server, listener) = (server.clone(), Arc::new(listener));
@@ -211,24 +218,6 @@ impl Listeners {
     }
 }
 
-/// As many connections as there are files for them.
-fn connections_max() -> usize {
-    let open_files = open_files::raise_limit().unwrap_or_else(|error| {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
-        open_files::limit()
-    });
-    // A small limit is shared evenly.
-    let max = open_files.saturating_sub(OPEN_FILES_RESERVE).max(open_files / 2).min(CONNECTIONS_MAX);
-    if max < CONNECTIONS_MAX {
-        tracing::warn!(
-            open_files,
-            connections = max,
-            "fewer connections are served, because this process may not open more files; raise LimitNOFILE"
-        );
-    }
-    max
-}
-
 #[derive(Clone)]
 struct Server {
     served: Arc<Served>,
@@ -249,15 +238,17 @@ impl Server {
                 // Whoever called while this process stood still has gone to another node.
                 Ok(_) if pulse::just_stood_still() => {}
                 Ok((stream, address)) => {
-                    // Small answers must not wait for more.
-                    let _unsupported = stream.set_nodelay(true);
                     let came = time::mono();
                     let slot = tokio::select! {
                         slot = self.connections.admit(address.ip()) => slot,
                         () = asked_to_stop(&mut self.stop) => return,
                     };
                     let Some(slot) = slot else {
-                        self.note_rejection("connections_of_one_address", &over_the_limit(), address.ip());
+                        self.note_rejection(
+                            "connections_of_one_address",
+                            "all connections that one address may have are busy; see `connections_per_address`",
+                            address.ip(),
+                        );
                         continue;
                     };
                     if came.elapsed() >= ANSWER_PATIENCE {
@@ -311,7 +302,7 @@ impl Server {
     /// The handshake is the connection's own affair: a slow one keeps a seat, and nobody waiting.
     async fn converse_tls(self, stream: TcpStream, tls: Tls, address: SocketAddr, slot: ConnectionSlot) {
         let stream = tokio::select! {
-            stream = tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone()) => stream,
+            stream = Box::pin(tls.handshake(stream, Arc::clone(&slot.connection), self.stop.clone())) => stream.map(Box::new),
             _how = slot.connection.overstayed() => return,
         };
         match stream {
@@ -325,18 +316,35 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { served, connections, mut stop, .. } = self;
+        let Self { served, connections, stop, .. } = self;
         let connection = Arc::clone(&slot.connection);
         let conversation = Conversation { served, connections, connection, peer, standstills: pulse::standstills() };
         let mut stream = stream;
-        let before = match quick::serve(&mut stream, &conversation, stop.clone()).await {
-            quick::Ended::Library(before) => before,
-            quick::Ended::Over => {
-                let _gone = Lingering::new(stream, Arc::clone(&slot.connection), stop).shutdown().await;
-                return;
+        // What follows the short way is boxed, so that a connection at rest does not carry its size.
+        match quick::serve(&mut stream, &conversation, stop.clone()).await {
+            quick::Ended::Library(before) => {
+                Box::pin(Self::converse_by_library(Box::new(stream), before, conversation, &slot, stop)).await
             }
-            quick::Ended::Cut => return,
-        };
+            quick::Ended::Over => {
+                let _gone = Box::new(Lingering::new(
+                    Box::new(stream) as Box<dyn AnyStream>,
+                    Arc::clone(&slot.connection),
+                    stop,
+                ))
+                .shutdown()
+                .await;
+            }
+            quick::Ended::Cut => {}
+        }
+    }
+
+    async fn converse_by_library(
+        stream: Box<dyn AnyStream>,
+        before: BytesMut,
+        conversation: Conversation,
+        slot: &ConnectionSlot,
+        mut stop: watch::Receiver<bool>,
+    ) {
         let service = service_fn(move |request: Request<Incoming>| conversation.answer(request.map(Body::new)));
         let builder = builder();
         let stream = TokioIo::new(Lingering::new(stream, Arc::clone(&slot.connection), stop.clone()).behind(before));
@@ -360,6 +368,11 @@ impl Server {
         }
     }
 }
+
+/// The HTTP library is compiled once for each type of stream that it is given.
+trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
 
 /// What all requests of a connection have in common.
 pub(super) struct Conversation {
@@ -417,10 +430,6 @@ fn date() -> HeaderValue {
         }
         date.clone()
     })
-}
-
-fn over_the_limit() -> String {
-    format!("{CONNECTIONS_PER_ADDRESS_MAX} connections of one address are busy, and no more are taken from there")
 }
 
 /// A panic in a request ends that one, and no other of its connection.
@@ -502,7 +511,8 @@ mod tests {
     async fn both_paths_drop_a_request_when_its_client_gives_up_and_wait_after_a_half_close() {
         let (_stop, stop) = watch::channel(false);
         let served = Arc::new(Router::new().fallback(std::future::pending::<()>).into());
-        let server = Server { served, node: None, connections: ConnectionTable::new(4), stop };
+        let server =
+            Server { served, node: None, connections: ConnectionTable::new(super::ConnectionLimits::of(4)), stop };
         let second = Duration::from_secs(1);
         for path in ["/v1/kv/b/k", "/through/hyper"] {
             for (closes_after, ends_after) in [(second, second), (Duration::ZERO, LINGER_TIMEOUT)] {

@@ -12,7 +12,8 @@ use crate::framing::LINE_BYTES;
 use ringfort_base::limits::HEAD_BYTES_MAX;
 
 /// How one begins.
-const BEGINS: [&[u8]; 5] = [b"GET /v1/kv/", b"GET /v1/register/", b"PUT /v1/kv/", b"PATCH /v1/kv/", b"DELETE /v1/kv/"];
+const BEGINS: [&[u8]; 6] =
+    [b"GET /v1/kv/", b"GET /v1/register/", b"PUT /v1/kv/", b"PATCH /v1/kv/", b"DELETE /v1/kv/", b"PUT /v1/presence/"];
 const HEAD_ENDS: u32 = u32::from_be_bytes(*b"\r\n\r\n");
 /// Fields of a head: more than devices send.
 const FIELDS_MAX: usize = 24;

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use axum::http::HeaderValue;
 use parking_lot::RwLock;
+use rustls::CipherSuite;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
+use rustls::server::Acceptor;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::connection::OpenConnection;
@@ -36,7 +38,27 @@ const PLAIN_HTTP: &str = "This port speaks HTTPS: ask again with https:// in fro
 
 /// What TLS listeners share: the configuration with the certificate of the moment.
 #[derive(Clone)]
-pub struct Tls(Arc<RwLock<Arc<ServerConfig>>>);
+pub struct Tls(Arc<RwLock<Configs>>);
+
+/// They differ only in whose order of ciphers counts.
+struct Configs {
+    by_client: Arc<ServerConfig>,
+    by_server: Arc<ServerConfig>,
+}
+
+impl Configs {
+    /// AES-128 comes with SHA-256, which processors have in hardware; most clients would choose AES-256 with the slower SHA-384.
+    /// A client that prefers ChaCha20 has no hardware for AES, and gets its wish.
+    fn for_client(&self, offered: &[CipherSuite]) -> Arc<ServerConfig> {
+        let known = &self.by_client.crypto_provider().cipher_suites;
+        let first = offered.iter().find(|suite| known.iter().any(|it| it.suite() == **suite));
+        Arc::clone(if first == Some(&CipherSuite::TLS13_AES_256_GCM_SHA384) {
+            &self.by_server
+        } else {
+            &self.by_client
+        })
+    }
+}
 
 impl Tls {
     /// Shows this certificate, and sends at most `record_bytes` of content in one record.
@@ -53,7 +75,7 @@ impl Tls {
     /// # Errors
     /// As [`Tls::new`]; the one before is shown then.
     pub fn show(&self, certificate: Arc<CertifiedKey>) -> Result<(), rustls::Error> {
-        let fragment_bytes = self.0.read().max_fragment_size;
+        let fragment_bytes = self.0.read().by_client.max_fragment_size;
         let config = configure(certificate, fragment_bytes)?;
         *self.0.write() = config;
         Ok(())
@@ -88,8 +110,12 @@ impl Tls {
             refuse_plain(stream, connection, stop).await;
             return Err(Some("it does not speak TLS: http:// was asked where https:// is served".to_owned()));
         }
-        let config = Arc::clone(&self.0.read());
-        let shaken = TlsAcceptor::from(config).accept(stream).await;
+        let shaken = async {
+            let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let config = self.0.read().for_client(start.client_hello().cipher_suites());
+            start.into_stream(config).await
+        }
+        .await;
         shaken.map_err(|error| {
             tracing::debug!(%error, "a TLS handshake failed");
             // Only what the other side said or did wrong; that it went away is not its reason.
@@ -101,11 +127,10 @@ impl Tls {
 
 /// TLS 1.3 and 1.2 with rustls' own choice of ciphers; HTTP/2 before HTTP/1.1. Tickets, so that millions of devices that
 /// come back cost no memory here.
-fn configure(
-    certificate: Arc<CertifiedKey>,
-    fragment_bytes: Option<usize>,
-) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+fn configure(certificate: Arc<CertifiedKey>, fragment_bytes: Option<usize>) -> Result<Configs, rustls::Error> {
+    let mut provider = ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider));
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
@@ -113,7 +138,11 @@ fn configure(
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     config.max_fragment_size = fragment_bytes;
     config.ticketer = ring::Ticketer::new()?;
-    Ok(Arc::new(config))
+    // A device has one connection at a time.
+    config.send_tls13_tickets = 1;
+    let by_client = Arc::new(config.clone());
+    config.ignore_client_order = true;
+    Ok(Configs { by_client, by_server: Arc::new(config) })
 }
 
 /// A short answer to who speaks plain HTTP to this port, and the end of the connection.

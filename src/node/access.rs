@@ -5,6 +5,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ringfort_proto::access::fleet::{Device, Target};
+use ringfort_proto::kv::key::Key;
 use serde::Serialize;
 
 use crate::Node;
@@ -49,6 +51,8 @@ pub struct Caller {
     pub session: Option<SessionKey>,
     /// The number of their token, if they sent one.
     pub token: Option<u64>,
+    /// Which device, if they sent the token of a fleet. It decides what they reach, not `only`.
+    pub device: Option<Arc<Device>>,
 }
 
 impl Caller {
@@ -69,6 +73,7 @@ impl Caller {
             from,
             session: None,
             token: None,
+            device: None,
         }
     }
 
@@ -76,7 +81,7 @@ impl Caller {
     #[must_use]
     pub fn credential(&self) -> Option<Credential> {
         let session = || self.session.map(|key| Credential::Session(key, Arc::clone(&self.scopes)));
-        self.token.map(Credential::Token).or_else(session)
+        self.token.map(Credential::Token).or_else(|| self.device.clone().map(Credential::Device)).or_else(session)
     }
 
     /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
@@ -113,22 +118,41 @@ impl Caller {
         }))
     }
 
-    /// Whether this caller reaches every key of a bucket that begins with `start`. Of one key, `start` is the key.
+    /// Whether this caller reaches only a part of the data.
     #[must_use]
-    pub fn reaches(&self, bucket: &str, start: &[u8]) -> bool {
-        self.only.is_empty() || self.only.iter().any(|area| area.covers(bucket, start))
+    pub fn is_limited(&self) -> bool {
+        self.device.is_some() || !self.only.is_empty()
+    }
+
+    /// Whether this caller reaches a key, or all keys with a prefix. A device reads and writes in different places.
+    #[must_use]
+    pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+        match &self.device {
+            Some(device) => device.reaches(need, bucket, target),
+            None => self.only.is_empty() || self.only.iter().any(|area| area.covers(bucket, target.bytes())),
+        }
+    }
+
+    /// Whether this caller has the scope, and reaches the key.
+    #[must_use]
+    pub fn may_at(&self, need: Need, bucket: &str, key: &Key) -> bool {
+        self.may(need) && self.reaches(need, bucket, Target::Key(key.as_bytes()))
     }
 
     /// Whether this caller reaches anything in a bucket, so that it may know how the bucket is.
     #[must_use]
     pub fn reaches_into(&self, bucket: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|area| area.bucket == bucket)
+        !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
     }
 
     /// What a caller is told who does not reach what it asked for.
     #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
-        NodeError::Forbidden(format!("this token reaches only {}; {why}", rights::in_words(&self.only)))
+        let limits = self.device.as_ref().map_or_else(
+            || format!("this token reaches only {}", rights::in_words(&self.only)),
+            |device| device.in_words(),
+        );
+        NodeError::Forbidden(format!("{limits}; {why}"))
     }
 
     /// As the audit names it, now.
@@ -177,6 +201,7 @@ impl Node {
                 from,
                 session: None,
                 token: Some(*id),
+                device: None,
             }),
         }
     }

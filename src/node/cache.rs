@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
+use ringfort_proto::access::fleet::Target;
 use tokio::sync::Notify;
 
 use crate::access::Caller;
@@ -94,12 +95,12 @@ impl Cache {
         if sources.iter().any(|(of, key)| *of == bucket && key == id.as_bytes()) {
             return Err(bad_source("a result cannot be its own source; keep results in another bucket".to_owned()));
         }
-        if !sources.iter().all(|(bucket, key)| caller.reaches(bucket, key)) {
+        if !sources.iter().all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key))) {
             return Err(caller.out_of_reach("a source of this result is outside"));
         }
         let place = self.place(&bucket, &id).await?;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;
-        Ok(Question { bucket, id, place, sources, may_compute: caller.may(Need::WriteValues) })
+        Ok(Question { may_compute: caller.may_at(Need::WriteValues, &bucket, &id), bucket, id, place, sources })
     }
 
     /// The question that a ticket was given for, and the state of its sources then.

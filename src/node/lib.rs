@@ -38,6 +38,7 @@ use crate::diagnostics::timeline::Timeline;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
 use crate::documents::DocumentService;
+use crate::fleets::Fleets;
 use crate::indexes::Indexes;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
@@ -68,11 +69,13 @@ pub mod access;
 pub mod background;
 pub mod cache;
 pub mod cluster;
+pub mod connections;
 pub mod control;
 pub mod diagnostics;
 pub mod disk;
 pub mod documents;
 pub mod error;
+pub mod fleets;
 pub mod indexes;
 pub mod kv;
 pub mod open;
@@ -113,6 +116,7 @@ struct Inner {
     keys: Keys,
     imports: Imports,
     indexes: Arc<Indexes>,
+    fleets: Arc<Fleets>,
     sources: Arc<Sources>,
     site: Arc<SiteService>,
     sinks: Arc<SinkService>,
@@ -239,6 +243,11 @@ impl Node {
     #[must_use]
     pub fn indexes(&self) -> &Arc<Indexes> {
         &self.0.indexes
+    }
+
+    #[must_use]
+    pub fn fleets(&self) -> &Fleets {
+        &self.0.fleets
     }
 
     #[must_use]

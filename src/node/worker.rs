@@ -10,6 +10,7 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::error::NodeError;
@@ -113,23 +114,25 @@ pub fn block<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
 ) -> impl Future<Output = Result<T, NodeError>> + Send {
-    blocked(name, Box::new(work))
+    let (tell, told) = oneshot::channel();
+    let blocked = blocked(name, Box::new(move || drop(tell.send(work()))));
+    async move {
+        blocked.await?;
+        told.await.unwrap_or(Err(NodeError::Unknown))
+    }
 }
 
-async fn blocked<T: Send + 'static>(
-    name: &'static str,
-    work: Box<dyn FnOnce() -> Result<T, NodeError> + Send>,
-) -> Result<T, NodeError> {
+/// Without type parameters: the runtime's code for a task is compiled once for each type.
+async fn blocked(name: &'static str, work: Box<dyn FnOnce() + Send>) -> Result<(), NodeError> {
     let counted = tasks::enter(tasks::group_named(name, Kind::Blocking));
     let done = tokio::task::spawn_blocking(move || {
         let turn = counted.turn();
-        let done = NAME.sync_scope(name, work);
+        NAME.sync_scope(name, work);
         turn.over();
         // Periodic jobs keep this thread alive, and with it the free pages of an earlier import.
         allocator::join_give_back();
-        done
     });
-    done.await.unwrap_or_else(|error| Err(NodeError::Io { doing: name, source: std::io::Error::other(error) }))
+    done.await.map_err(|error| NodeError::Io { doing: name, source: std::io::Error::other(error) })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod certificate;
 pub mod credential;
+pub mod fleet;
 pub mod maker;
 pub mod password;
 pub mod rights;

@@ -40,6 +40,7 @@ pub mod bytes;
 pub mod difference;
 mod documents;
 pub mod election;
+pub mod fleets;
 pub mod format;
 pub mod layout;
 pub mod members;
@@ -307,6 +308,7 @@ pub enum Command {
     },
     Schema(schemas::SchemaCommand),
     Set(settings::Changes),
+    Fleet(fleets::FleetCommand),
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -499,6 +501,7 @@ impl State {
             Command::Source(command) => self.apply_to_sources(command),
             Command::Sink(command) => self.apply_to_sinks(command),
             Command::Schema(command) => self.apply_to_schemas(command),
+            Command::Fleet(command) => self.apply_to_fleets(command),
             Command::Set(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),

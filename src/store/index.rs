@@ -12,6 +12,7 @@ mod levels;
 pub mod memory;
 mod reclaim;
 pub mod salvage;
+mod settings;
 mod voice;
 
 /// Why the index cannot answer.

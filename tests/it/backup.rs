@@ -162,7 +162,8 @@ async fn a_node_makes_backups_by_itself_and_an_alarm_says_why_it_does_not() {
 async fn a_backup_of_three_machines_under_writes_has_all_that_was_acknowledged_before() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("b", json!({})).await;
-    let rows: String = (0..3000).map(|at| format!("{{\"key\":\"k{at:04}\",\"value\":{at}}}\n")).collect();
+    // So many that the backup goes on partition by partition.
+    let rows: String = (0..8000).map(|at| format!("{{\"key\":\"k{at:04}\",\"value\":{at}}}\n")).collect();
     let one = cluster.client(0);
     assert_eq!(ask(&one, "POST", "/v1/buckets/b/import?format=ndjson", rows).await.status, 200);
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -179,13 +180,16 @@ async fn a_backup_of_three_machines_under_writes_has_all_that_was_acknowledged_b
     let file = ask(&cluster.client(2), "GET", "/v1/backup", "").await.body;
     stop.send(true).unwrap();
     assert!(writing.await.unwrap() > 0);
+    let text = std::io::read_to_string(flate2::read::GzDecoder::new(&file[..])).unwrap();
+    let keys: Vec<&str> = text.lines().filter(|line| line.starts_with("{\"key\":\"k")).collect();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let report = ask(&node.owner(), "POST", "/v1/restore", file).await;
     assert_eq!(report.status, 200, "{report:?}");
     let lines = values(&node.owner(), "b").await;
     let old: Vec<_> = lines.iter().filter(|line| line["key"].as_str().unwrap().starts_with('k')).collect();
-    assert_eq!(old.len(), 3000);
+    assert_eq!(old.len(), 8000);
+    assert!(!keys.is_sorted() && keys.len() == 8000);
     assert!(old.iter().enumerate().all(|(at, line)| line["value"] == json!(at)));
 }
 

@@ -46,6 +46,7 @@ mod device_nodes;
 mod documents;
 mod events;
 mod failures;
+mod fleets;
 mod full_disk;
 mod groups;
 mod handoff;

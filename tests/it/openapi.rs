@@ -109,6 +109,7 @@ async fn answers_are_what_the_document_says() {
     }
     crate::sources::settled(&owner, "feed", 1).await;
     let parked = crate::sinks::park_one(&owner, "airports").await;
+    crate::fleets::furnish(&owner).await;
     crate::register::furnish(&owner, "1").await;
     let document = call(&owner, "GET", "/v1/openapi.json", &[], "").await.json();
     let mut checked = 0;

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
@@ -380,11 +380,7 @@ async fn the_manual_and_its_gateway_run() {
     assert_eq!(command(&node, "show devices b --json").json()["holder"]["name"], "other");
 
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let python = Command::new(root.join("tests/python-tools"))
-        .arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python"))
-        .output()
-        .unwrap();
-    let mut gateway = Command::new(String::from_utf8(python.stdout).unwrap().trim());
+    let mut gateway = crate::support::python();
     gateway.arg(root.join("docs/examples/gateway.py")).args(["gate-3", "http://10.0.0.4:8000"]);
     gateway.env("RINGFORT_URL", node.url().await).env("RINGFORT_TOKEN", node.token("gate", &["data"]).await);
     let mut gateway = gateway.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

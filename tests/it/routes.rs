@@ -422,6 +422,10 @@ async fn what_is_not_in_the_table_is_not_served() {
 
 /// What a button does, and the row by which a token does the same.
 const PAIRS: &[(&str, &str, &str)] = &[
+    ("/fleets", "PUT", "/v1/fleets/{name}"),
+    ("/fleets/{name}", "PUT", "/v1/fleets/{name}"),
+    ("/fleets/{name}/remove", "DELETE", "/v1/fleets/{name}"),
+    ("/fleets/{name}/device", "POST", "/v1/fleets/{name}/block"),
     ("/members/{id}/restart", "POST", "/v1/members/{id}/restart"),
     ("/data/{bucket}/about", "PUT", "/v1/buckets/{name}"),
     ("/tasks", "PUT", "/v1/tasks/{name}"),

@@ -26,7 +26,7 @@ async fn in_force(node: &Node, key: &str) -> String {
         .to_owned()
 }
 
-fn run(node: &Node, words: &[&str]) -> Ended {
+pub fn run(node: &Node, words: &[&str]) -> Ended {
     let mut command = command(node.data.parent().unwrap(), words);
     command.env("RINGFORT_DATA", &node.data);
     ended(command)

@@ -310,3 +310,10 @@ pub fn ringfort(words: &[&str]) -> std::process::Output {
 pub fn ringfort_in(dir: &Path, words: &[&str]) -> Ended {
     ended(command(dir, words))
 }
+
+/// Python with the packages of `tests/python-tools`.
+pub fn python() -> Command {
+    let mut tools = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/python-tools"));
+    let path = tools.arg(concat!(env!("CARGO_TARGET_TMPDIR"), "/python")).output().unwrap().stdout;
+    Command::new(String::from_utf8(path).unwrap().trim())
+}

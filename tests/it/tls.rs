@@ -262,6 +262,27 @@ impl Kept {
 }
 
 #[tokio::test]
+async fn the_cheaper_aes_is_chosen_unless_a_client_prefers_chacha_or_lacks_it() {
+    use ring::cipher_suite::{
+        TLS13_AES_128_GCM_SHA256 as AES_128, TLS13_AES_256_GCM_SHA384 as AES_256,
+        TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;
+    let (url, ca) = (node.url().await, std::fs::read_to_string(node.data.join("identity/ca.pem")).unwrap());
+    for (cipher_suites, chosen) in
+        [(vec![AES_256, CHACHA, AES_128], AES_128), (vec![CHACHA, AES_128], CHACHA), (vec![AES_256], AES_256)]
+    {
+        let provider = rustls::crypto::CryptoProvider { cipher_suites, ..ring::default_provider() };
+        let config = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[&TLS13]).unwrap();
+        let connector = TlsConnector::from(Arc::new(config.with_root_certificates(roots(&ca)).with_no_client_auth()));
+        let stream = TcpStream::connect(url.strip_prefix("https://").unwrap()).await.unwrap();
+        let stream = connector.connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await.unwrap();
+        assert_eq!(stream.get_ref().1.negotiated_cipher_suite(), Some(chosen));
+    }
+}
+
+#[tokio::test]
 async fn both_versions_and_both_protocols_are_spoken_and_nothing_older() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start_saying(&dir.path().join("data"), &[], &["--listen", "https://127.0.0.1:0"]).await;

@@ -20,14 +20,13 @@ pub const SMALL_BYTES: usize = 16 * 1024;
 /// How long a refused sender may go on sending before its connection is cut: time to notice the answer.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connections served at once. Each idle one costs about 20 KiB, over TLS 32; past this the ones that rested longest make
-/// room.
-pub const CONNECTIONS_MAX: usize = 10_000;
+/// Connections of one machine at once, however much memory it has.
+pub const CONNECTIONS_MAX: usize = 1_000_000;
 
-/// Connections of one address (of IPv6: one /64) at once: a tenth of all, so that no single one can fill the house, and
-/// enough for a site behind one address. Past it, its own idlest makes room. Loopback has no such limit: who is there
-/// is on this machine already, and it is where a proxy stands.
-pub const CONNECTIONS_PER_ADDRESS_MAX: usize = 1000;
+/// Connections of one address (of IPv6: one /64) at once, unless configured: few enough that no single one fills the house.
+/// Past it, its own idlest makes room. Loopback has no such limit: who is there is on this machine already, and it is where
+/// a proxy stands.
+pub const CONNECTIONS_PER_ADDRESS: usize = 1000;
 
 /// Connections of the node's owner at once, through the control socket, beside all others: it always works.
 pub const OWNER_CONNECTIONS_MAX: usize = 64;

@@ -30,11 +30,28 @@ pub struct Work {
     pub pool: Bytes,
     /// Bytes of one value.
     pub size: usize,
+    /// Signs the tokens of the devices; without it all use the token of the command.
+    pub fleet: Option<super::fleet::Fleet>,
+    /// Each request has a connection of its own.
+    pub reconnects: bool,
+    /// A device reads what it has written.
+    pub reads_back: bool,
 }
 
 impl Work {
-    fn path_of(&self, device: u64) -> String {
-        format!("{}{device}", self.path)
+    /// Sends a request of a device for its own key.
+    pub async fn send(
+        &self,
+        connection: &mut Connection,
+        method: Method,
+        (device, query): (u64, &str),
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> Result<Answer, Failure> {
+        let bearer = self.fleet.as_ref().map(|fleet| fleet.bearer(device)).transpose()?;
+        let headers: Vec<_> =
+            headers.iter().copied().chain(bearer.as_deref().map(|bearer| ("authorization", bearer))).collect();
+        connection.send(method, &format!("{}{device}{query}", self.path), &headers, full(body)).await
     }
 
     fn value(&self, draw: u64) -> Bytes {
@@ -153,7 +170,17 @@ impl<'a> Run<'a> {
             let Some(connection) = &mut lane.connection else { return Ok(()) };
             let Some(arrival) = self.take() else { return Ok(()) };
             lane.timer.until(self.began + arrival.due).await?;
-            match self.ask(connection, arrival).await {
+            let mut after = self.ask(connection, arrival).await;
+            if self.work.reads_back {
+                if !matches!(after, After::Stay)
+                    && let Ok(anew) = lane.node.open().await
+                {
+                    *connection = anew;
+                }
+                after =
+                    self.ask(connection, Arrival { operation: Operation::Read, due: self.elapsed(), ..arrival }).await;
+            }
+            match after {
                 After::Stay => {}
                 After::Anew => lane.connection = None,
                 After::Move(target) => {
@@ -195,14 +222,14 @@ impl<'a> Run<'a> {
 
     /// Sends a request and reads its answer to the end.
     async fn exchange(&self, connection: &mut Connection, arrival: Arrival) -> Result<Exchanged, Failure> {
-        let path = self.work.path_of(arrival.device);
+        let key = (arrival.device, "");
         let (mut answer, sent) = match arrival.operation {
-            Operation::Read => (connection.send(Method::GET, &path, &[], full("")).await?, None),
+            Operation::Read => (self.work.send(connection, Method::GET, key, &[], Bytes::new()).await?, None),
             Operation::Write => {
                 let value = self.work.value(arrival.draw);
                 let bytes = value.len();
                 let headers = [("content-type", "text/plain")];
-                (connection.send(Method::PUT, &path, &headers, full(value)).await?, Some(bytes))
+                (self.work.send(connection, Method::PUT, key, &headers, value).await?, Some(bytes))
             }
         };
         let mut read = 0;
@@ -221,7 +248,7 @@ impl<'a> Run<'a> {
         let alike = |target: &Target| std::mem::discriminant(target) == std::mem::discriminant(self.client.target());
         match targets.find(alike) {
             Some(target) => After::Move(target),
-            None if answer.header("connection") == Some("close") => After::Anew,
+            None if self.work.reconnects || answer.header("connection") == Some("close") => After::Anew,
             None => After::Stay,
         }
     }

@@ -39,6 +39,8 @@ pub struct Shape {
     pub devices: u64,
     /// Where randomness begins.
     pub seed: u64,
+    /// Each device writes once, in turn, instead of a draw.
+    pub is_in_turn: bool,
 }
 
 /// The schedule, drawn as it is needed.
@@ -47,13 +49,15 @@ pub struct Plan {
     shape: Shape,
     random: Random,
     last: Duration,
+    /// Devices that have had their turn.
+    turns: u64,
 }
 
 impl Plan {
     /// The beginning of a schedule.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
-        Self { shape, random: Random(shape.seed), last: Duration::ZERO }
+        Self { shape, random: Random(shape.seed), last: Duration::ZERO, turns: 0 }
     }
 
     /// The next request; `now` matters in a closed loop only. `None` where the schedule has ended.
@@ -62,6 +66,11 @@ impl Plan {
         self.last = due;
         if due >= self.shape.length {
             return None;
+        }
+        if self.shape.is_in_turn {
+            let device = Some(self.turns).filter(|device| *device < self.shape.devices)?;
+            self.turns += 1;
+            return Some(Arrival { due, operation: Operation::Write, device, draw: self.random.draw() });
         }
         let operation =
             if self.random.below(100) < u64::from(self.shape.mix) { Operation::Read } else { Operation::Write };
@@ -72,6 +81,9 @@ impl Plan {
     /// How many further requests fall due before `end`; the schedule ends with this.
     pub fn rest(&mut self, end: Duration) -> u64 {
         self.shape.length = self.shape.length.min(end);
+        if self.shape.is_in_turn {
+            return self.shape.devices - self.turns;
+        }
         if self.shape.rate == 0 {
             return 0;
         }

@@ -14,6 +14,7 @@ use ringfort_proto::diagnostics::refusals::{Group, Table, TokenState};
 use crate::Node;
 use crate::cluster::handle::Cluster;
 use crate::control::Control;
+use crate::fleets::Fleets;
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
@@ -32,6 +33,7 @@ pub struct Refusals {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     table: Mutex<Table>,
+    fleets: Arc<Fleets>,
     /// Tokens and sessions that are not known.
     pub unknown: Lines,
     /// Callers who are known and may not.
@@ -43,9 +45,9 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    pub(crate) fn new(control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
+    pub(crate) fn new(control: Arc<Control>, cluster: Arc<Cluster>, fleets: Arc<Fleets>) -> Self {
         let (table, unknown, not_enough, misdirected, tokens, rejections) = Default::default();
-        Self { control, cluster, table, unknown, not_enough, misdirected, tokens, rejections }
+        Self { control, cluster, table, fleets, unknown, not_enough, misdirected, tokens, rejections }
     }
 
     /// A token did not open what somebody there asked for.

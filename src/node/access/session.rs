@@ -212,7 +212,7 @@ impl Node {
         let Some(credential) = caller.credential() else { return caller.may(need) };
         let state = self.state();
         // Streams are not filtered by a token's limits.
-        caller.only.is_empty()
+        !caller.is_limited()
             && self.control().check_membership().is_ok()
             && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
     }

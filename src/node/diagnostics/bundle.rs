@@ -221,7 +221,7 @@ impl Node {
         let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
         let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
-        let parts: [(&'static str, &'static str, Collector<'_>); 19] = [
+        let parts: [(&'static str, &'static str, Collector<'_>); 20] = [
             ("alarms", ALL, async { value(self.alarms_of_all().await) }.boxed()),
             ("status", HERE, async { value(self.status()) }.boxed()),
             ("members", HERE, async { value(json!({ "members": self.members() })) }.boxed()),
@@ -240,6 +240,7 @@ impl Node {
             ("tasks", HERE, async { Ok(self.tasks().for_bundle().await) }.boxed()),
             ("sources", HERE, async { Ok(self.sources().for_bundle()) }.boxed()),
             ("sinks", HERE, async { Ok(self.sinks().for_bundle().await) }.boxed()),
+            ("fleets", HERE, async { Ok(self.fleets().for_bundle()) }.boxed()),
             ("indexes", HERE, async { Ok(self.indexes().for_bundle()) }.boxed()),
             ("registers", HERE, async { Ok(self.registers().for_bundle()) }.boxed()),
             ("site", HERE, async { Ok(self.site().for_bundle().await) }.boxed()),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::cgroup;
 use tokio::sync::mpsc;
 
 use crate::diagnostics::crashes::courier::PeerList;
@@ -133,7 +134,7 @@ impl Node {
         report.fatal = false;
         report.repeats = before;
         report.uptime_ms = time::millis(self.0.cluster.started.elapsed());
-        report.memory = procfs::memory(me, procfs::Group::own().as_ref());
+        report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_files(me);
         report.disk = self.space().map(|space| Disk { free: space.free, total: space.total });
         let report = report.finish();

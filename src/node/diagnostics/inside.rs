@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::cgroup;
 
 pub mod peers;
 pub mod procfs;
@@ -256,7 +257,7 @@ impl Node {
 
 fn process(started: Instant, late_percent: u64) -> ProcessView {
     let pid = std::process::id();
-    let group = procfs::Group::own();
+    let group = cgroup::Group::own();
     let memory = procfs::memory(pid, group.as_ref());
     let (open, sockets) = files();
     ProcessView {
@@ -270,7 +271,7 @@ fn process(started: Instant, late_percent: u64) -> ProcessView {
         open_files: open,
         open_files_max: open_files::limit() as u64,
         sockets,
-        cpu_limit_percent: procfs::processor_limit().map(|limit| limit.percent),
+        cpu_limit_percent: cgroup::processor_limit().map(|limit| limit.percent),
         late_percent: Some(late_percent),
     }
 }
@@ -347,7 +348,7 @@ fn task(looked: &TaskStats, busy_percent: f64) -> TaskView {
 fn threads() -> Vec<ThreadView> {
     let mut threads: BTreeMap<String, ThreadView> = BTreeMap::new();
     for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten().take(INSIDE_FILES_MAX) {
-        let stat = procfs::read(thread.path().join("stat"));
+        let stat = cgroup::read(thread.path().join("stat"));
         let Some((name, state, cpu_ms)) = thread_of(&stat) else { continue };
         let fresh = ThreadView { name: name.clone(), count: 0, state: String::new(), cpu_ms: 0 };
         let known = threads.entry(name).or_insert(fresh);

@@ -218,6 +218,11 @@ impl Node {
             gauge("ringfort_disk_free_bytes", "Free bytes of the data directory's file system.", status.disk.free),
             gauge("ringfort_disk_reserve_bytes", "Free bytes below which writes are refused.", status.disk.reserve),
             gauge("ringfort_alarms", "Alarms raised now.", status.alarms.len() as u64),
+            gauge(
+                "ringfort_connections_max",
+                "Connections that this machine takes at once.",
+                self.permits().connections.all as u64,
+            ),
             gauge("ringfort_tasks", "Tasks running now.", worker::running() as u64),
             gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
         ];
@@ -229,6 +234,7 @@ impl Node {
         gauges.extend(self.cache().gauges());
         gauges.extend(self.presence().gauges());
         gauges.extend(self.registers().gauges());
+        gauges.extend(self.fleets().gauges());
         gauges.extend(self.indexes().gauges());
         gauges.extend(self.keys().strong().gauges());
         gauges.extend([self.tasks().gauge(), self.availability().gauge()]);

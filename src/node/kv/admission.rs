@@ -8,8 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::access::Caller;
+use crate::connections::ConnectionLimits;
 use crate::error::NodeError;
-use ringfort_base::limits::CONNECTIONS_MAX;
 use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
 use ringfort_base::limits::{LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BYTES};
 use ringfort_base::pulse;
@@ -24,13 +24,12 @@ const LOG_SEARCHES_MAX: usize = 4;
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
 /// Requests at work at once. Further ones wait in line.
 pub const REQUESTS_MAX: usize = 1024;
-/// Requests that wait in line, one for each connection there may be. Further ones get 503 at once.
-const REQUESTS_WAITING_MAX: usize = CONNECTIONS_MAX;
+/// Requests that wait in line. Further ones get 503 at once, because their turn would not come in time.
+const REQUESTS_WAITING_MAX: usize = 10_000;
 /// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
 /// at once: without the wait a node would do little else than refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Long polls and streams of changes. They leave a twentieth of the connections to other requests.
-const LONG_POLLS_MAX: usize = CONNECTIONS_MAX - CONNECTIONS_MAX / 20;
+
 /// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
 const LISTS_MAX: usize = 32;
 /// Questions of other nodes for rows that are answered at once, apart from lists of this node's own: were they to wait for
@@ -48,6 +47,7 @@ pub type Permit = OwnedSemaphorePermit;
 
 /// All of them.
 pub struct Permits {
+    pub connections: ConnectionLimits,
     requests: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
     small_bodies: Arc<Semaphore>,
@@ -65,7 +65,7 @@ pub struct Permits {
 impl Permits {
     /// All free.
     #[must_use]
-    pub fn new() -> Self {
+    pub fn new(connections: ConnectionLimits) -> Self {
         let free = |places| Arc::new(Semaphore::new(places));
         Self {
             requests: free(REQUESTS_MAX),
@@ -79,7 +79,9 @@ impl Permits {
             events: free(EVENT_STREAMS_MAX),
             owner_streams: free(OWNER_STREAMS_MAX),
             log_searches: free(LOG_SEARCHES_MAX),
-            long_polls: free(LONG_POLLS_MAX),
+            // They leave a twentieth of the connections to other requests.
+            long_polls: free(connections.all - connections.all.div_ceil(20)),
+            connections,
         }
     }
 
@@ -88,12 +90,6 @@ impl Permits {
         let (_in_line, before) = (take(&self.waiting, 1)?, pauses());
         let turn = timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned());
         turn.await.ok().and_then(Result::ok).filter(|_| pauses() == before).ok_or(NodeError::Busy)
-    }
-}
-
-impl Default for Permits {
-    fn default() -> Self {
-        Self::new()
     }
 }
 
@@ -213,7 +209,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_in_order_for_a_while_and_in_a_bounded_line() {
-        let (permits, pauses) = (Permits::new(), Cell::new(0));
+        let (permits, pauses) = (Permits::new(super::ConnectionLimits::of(1)), Cell::new(0));
         let wait = || permits.wait_in_line(|| pauses.get());
         let mut at_work = take(&permits.requests, REQUESTS_MAX).unwrap();
         let (mut first, mut second) = (pin!(wait()), pin!(wait()));

@@ -18,6 +18,7 @@ use crate::control::Control;
 use crate::disk::DataDisk;
 use crate::documents::DocumentService;
 use crate::error::NodeError;
+use crate::fleets::manage;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::claim::Attempts;
@@ -157,8 +158,10 @@ impl Backups {
         };
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access))).map_err(failed)?;
+        manage::saved(&state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
         let (to, pieces) = mpsc::channel(PIECES_AHEAD);
         let (keys, documents, sinks) = (self.keys.clone(), Arc::clone(&self.documents), Arc::clone(&self.sinks));
+        let permits = Arc::clone(&self.permits);
         worker::feed("backup", to.clone(), async move {
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for (name, bucket) in state.visible_buckets() {
@@ -168,11 +171,11 @@ impl Backups {
                 }
                 let Ok(writer) = saved else { break };
                 let lines = keys.rows_of(bucket, Arc::clone(&place));
-                saved = save(writer, Part::Bucket(head_of(&state, name, bucket)), lines, &to).await;
+                saved = save(writer, Part::Bucket(head_of(&state, name, bucket)), lines, &permits, &to).await;
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
-                    saved = save(writer, head, keys.rows_of(refused, Arc::clone(&place)), &to).await;
+                    saved = save(writer, head, keys.rows_of(refused, Arc::clone(&place)), &permits, &to).await;
                 }
             }
             let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
@@ -202,11 +205,12 @@ fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
     }
 }
 
-/// Writes a bucket. Between two pieces it rests for as long as one took, so that those who are served meanwhile hardly notice.
+/// Writes a bucket. While this node has requests at work, it rests after each piece for as long as that took.
 async fn save(
     mut writer: Writer,
     head: Part,
     mut lines: Lines,
+    permits: &Permits,
     to: &mpsc::Sender<io::Result<bytes::Bytes>>,
 ) -> Result<Writer, NodeError> {
     writer.part(&head).map_err(failed)?;
@@ -226,7 +230,9 @@ async fn save(
         if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
             return Err(NodeError::Unknown);
         }
-        tokio::time::sleep(took).await;
+        if permits.inside_now() > 0 {
+            tokio::time::sleep(took).await;
+        }
     }
 }
 

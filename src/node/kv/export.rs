@@ -99,9 +99,9 @@ impl Keys {
         Ok(pieces)
     }
 
-    /// All values of a bucket, without its definition.
+    /// All values of a bucket in any order, without its definition.
     pub(crate) fn rows_of(&self, bucket: &Bucket, place: Arc<Permit>) -> Lines {
-        let walk = self.walk_all(bucket, Vec::new(), place);
+        let walk = self.walk_all(bucket, Vec::new(), place).in_any_order();
         Lines(Job { text: Text::Lines { definition: None }, walk, has_begun: false })
     }
 

@@ -224,7 +224,7 @@ impl Imports {
         let Surveyed { options, file, survey, place } = surveyed;
         let made = match self.control.view_with(name).await {
             Ok(_) => false,
-            Err(_missing) if !caller.only.is_empty() => {
+            Err(_missing) if caller.is_limited() => {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }

@@ -444,9 +444,10 @@ impl Keys {
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
         let place = IndexKey::new(bucket.id, key);
-        let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
-        let r = options.r.filter(|_| !bucket.definition.kind.is_strong());
-        check_raised("r", r, bucket.definition.r, bucket.definition.n, owners)?;
+        if options.r.is_some() && !bucket.definition.kind.is_strong() {
+            let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
+            check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
+        }
         let object = if bucket.definition.kind.is_strong() {
             Box::pin(self.read_strong(&place)).await?
         } else if self.is_alone(view.assignment(place.partition())) {

@@ -11,6 +11,7 @@ use crate::cluster::clock::WallClock;
 use crate::cluster::durability::DurabilityState;
 use crate::cluster::handle::Cluster;
 use crate::cluster::restart::Restarts;
+use crate::connections::ConnectionLimits;
 use crate::control::Control;
 use crate::diagnostics::availability::Availability;
 use crate::diagnostics::blackbox;
@@ -21,6 +22,7 @@ use crate::diagnostics::telemetry::Telemetry;
 use crate::diagnostics::top_clients::Counted;
 use crate::disk::DataDisk;
 use crate::documents::DocumentService;
+use crate::fleets::Fleets;
 use crate::indexes::Indexes;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
@@ -70,7 +72,7 @@ pub(super) fn assemble(
     let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
     let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
     let (store, stopping, updates) = (Arc::new(store), Stopping::default(), Updates::default());
-    let permits = Arc::new(Permits::new());
+    let permits = Arc::new(Permits::new(ConnectionLimits::of_machine(Some(&options.config))));
     let disk = Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve));
     let sight = watch::Sender::default();
     let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
@@ -122,6 +124,9 @@ pub(super) fn assemble(
         permits.clone(),
         stopping.clone(),
     ));
+    let presence =
+        Arc::new(Presence::new(control.clone(), cluster.clone(), keys.clone(), watches.clone(), stopping.clone()));
+    let fleets = Arc::new(Fleets::new(control.clone(), keys.clone(), presence.clone()));
     Ok(Node(Arc::new(Inner {
         availability: Arc::new(Availability::open(
             &options.data.join(blackbox::DIR),
@@ -133,7 +138,7 @@ pub(super) fn assemble(
         )),
         restarts: Restarts::new(control.clone(), cluster.clone(), configuration.clone(), updates.switches.clone()),
         uploads: Uploads::new(&options.data, control.clone(), cluster.clone(), configuration.clone()),
-        refusals: Refusals::new(control.clone(), cluster.clone()),
+        refusals: Refusals::new(control.clone(), cluster.clone(), fleets.clone()),
         outbox: Outbox::new(&options.data, stopping.clone()),
         site: Arc::new(SiteService::new(
             control.clone(),
@@ -149,13 +154,8 @@ pub(super) fn assemble(
         indexes: Arc::new(Indexes::new(control.clone(), cluster.clone(), keys.clone(), store.clone(), permits.clone())),
         registers: Registers::new(control.clone(), cluster.clone(), keys.clone(), tasks.clone()),
         cache: Cache::new(control.clone(), cluster.clone(), keys.clone()),
-        presence: Arc::new(Presence::new(
-            control.clone(),
-            cluster.clone(),
-            keys.clone(),
-            watches.clone(),
-            stopping.clone(),
-        )),
+        presence,
+        fleets,
         identity,
         authority,
         store,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::fleet::Device;
 use crate::access::scope::Scope;
 use crate::control::{SessionKey, State};
 
@@ -12,6 +13,8 @@ pub enum Credential {
     Token(u64),
     /// A session, and the scopes that its user had when the request began.
     Session(SessionKey, Arc<[Scope]>),
+    /// A device of a fleet.
+    Device(Arc<Device>),
 }
 
 impl Credential {
@@ -23,6 +26,7 @@ impl Credential {
                 let token = state.tokens.get(id)?;
                 token.expires_ms.is_none_or(|expires| now_ms < expires).then_some(token.rights.scopes.as_slice())
             }
+            Self::Device(device) => state.check_device(device, now_ms).ok().map(|()| device.definition.scopes()),
             Self::Session(key, _) => {
                 let session = state.sessions.get(key).filter(|session| now_ms < session.expires_ms)?;
                 Some(&state.users.get(&session.user)?.scopes)
@@ -34,7 +38,7 @@ impl Credential {
     #[must_use]
     pub fn is_valid(&self, state: &State, now_ms: u64) -> bool {
         self.scopes(state, now_ms).is_some_and(|now| match self {
-            Self::Token(_) => true,
+            Self::Token(_) | Self::Device(_) => true,
             Self::Session(_, before) => now.contains(&Scope::Admin) || before.iter().all(|scope| now.contains(scope)),
         })
     }

@@ -42,6 +42,7 @@ impl State {
             | Command::RemoveSession { .. }
             | Command::Note
             | Command::NoteAccess
+            | Command::Fleet(_)
             | Command::Recovered { .. }
             | Command::Update(_)
             | Command::Task(_)

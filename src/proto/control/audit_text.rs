@@ -66,6 +66,7 @@ impl Command {
             Self::Source(command) => command.in_words(),
             Self::Schema(command) => command.in_words(),
             Self::Set(changes) => format!("changes the settings {}", super::restore::quoted(changes.keys())),
+            Self::Fleet(command) => command.in_words(),
             Self::Sink(command) => command.in_words(),
             Self::RaiseLevel(format) => {
                 format!("raises the format level to {}, which needs release {}", format.level.0, format.release)
@@ -92,6 +93,7 @@ impl Command {
             | Self::SetPassword { .. }
             | Self::NoteAccess
             | Self::Site(_)
+            | Self::Fleet(_)
             | Self::Recovered { .. } => true,
             Self::Ordered { command, .. } => command.concerns_access(),
             Self::Cluster(change) => change.concerns_access(),

@@ -1,5 +1,6 @@
 //! Describes the change of something that exists: each field that differs, with its old and its new value.
 
+use super::fleets::{self, FleetCommand};
 use super::members::Change;
 use super::schemas::SchemaCommand;
 use super::{Command, State};
@@ -36,6 +37,11 @@ impl Command {
             Self::PutBucket { name, definition } | Self::Schema(SchemaCommand::PutMap { name, definition, .. }) => {
                 (format!("bucket `{name}`"), of_bucket(&state.buckets.get(name)?.definition), of_bucket(definition))
             }
+            Self::Fleet(FleetCommand::Put { name, definition }) => (
+                format!("fleet `{name}`"),
+                fleets::fields(&state.fleet(name).ok()?.definition),
+                fleets::fields(definition),
+            ),
             Self::SetScopes { name, scopes } => {
                 let fields = |scopes| vec![("rights", scope::in_words(scopes))];
                 (format!("user `{name}`"), fields(&state.users.get(name)?.scopes), fields(scopes))

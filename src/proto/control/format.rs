@@ -64,7 +64,7 @@ impl Command {
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
-            Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
+            Self::Fleet(_) | Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }

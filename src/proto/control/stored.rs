@@ -12,6 +12,7 @@ use std::fmt;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
 use crate::control::State;
@@ -39,6 +40,7 @@ const LIVES: u32 = 7;
 const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
+const FLEETS: u32 = 11;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -53,12 +55,13 @@ pub struct Sections {
     pub settings: Shared<Settings>,
     /// Their hashes and names, the latest first. They open nothing: they name the devices that still use them.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
+    pub fleets: Shared<Fleets>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens } = self;
+        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens, fleets } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
@@ -70,6 +73,7 @@ impl Sections {
             (!schemas.is_empty()).then(|| (SCHEMAS, postcard::to_stdvec(schemas))),
             (!settings.is_empty()).then(|| (SETTINGS, postcard::to_stdvec(settings))),
             (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_stdvec(removed_tokens))),
+            (!fleets.is_empty()).then(|| (FLEETS, postcard::to_stdvec(fleets))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -88,6 +92,7 @@ impl Sections {
                 SCHEMAS => sections.schemas = whole(bytes)?,
                 SETTINGS => sections.settings = whole(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = whole(bytes)?,
+                FLEETS => sections.fleets = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -15,35 +15,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use fjall::config::PartitioningPolicy;
-use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions};
+use fjall::{AbstractTree, Database, Keyspace};
 use lsm_tree::compaction::Factory;
 use parking_lot::{Condvar, Mutex};
+use ringfort_base::cgroup;
 
+use super::settings;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
 use crate::index::{Change, Index, IndexError, Visit, voice};
 use ringfort_base::time;
 
-/// fjall's block cache.
-const INDEX_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 /// fjall's memtable: a larger one means fewer compactions, and more memory while writes go on.
 const INDEX_MEMTABLE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The one keyspace.
-const KEYSPACE: &str = "objects";
+pub(super) const KEYSPACE: &str = "objects";
 /// Its number in fjall's directory: the first one made.
 pub const KEYSPACE_DIR: &str = "keyspaces/1";
 /// Names the list of a keyspace's tables.
 pub const CURRENT: &str = "current";
-/// The names of keyspaces.
-const NAMES_DIR: &str = "keyspaces/0";
-/// Larger than a memtable gets: we rotate it ourselves.
-const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
-/// By level, whether a table's block index and filter come in small pieces; the last entry holds for all deeper levels. fjall
-/// begins one level later. Whole ones of level 2 have up to 2 MB each and outgrow the cache, so each lookup would read them anew.
-const PARTITIONED: [bool; 3] = [false, false, true];
+/// The names of keyspaces, and their settings.
+pub(super) const NAMES_DIR: &str = "keyspaces/0";
+
 /// How often a settling waits before it looks again: fjall offers no notification.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Full memtables that wait to be written, and runs of tables that wait to be merged, before writes wait for them: fjall's
@@ -79,12 +74,21 @@ impl FjallIndex {
     /// Opens the index in a directory.
     ///
     /// # Errors
-    /// [`IndexError`]; nothing but fjall's own journal was changed. [`IndexError::Corrupt`] too where it is missing.
+    /// [`IndexError`]; no stored value was changed. [`IndexError::Corrupt`] too where it is missing.
     pub fn open(dir: &Path) -> Result<Self, IndexError> {
         check_list(&dir.join(NAMES_DIR))?;
         check_list(&dir.join(KEYSPACE_DIR))?;
-        discard_journal(dir).map_err(|error| from_io(&error))?;
-        Self::start(dir)
+        let start = || discard_journal(dir).map_err(|error| from_io(&error)).and_then(|()| Self::start(dir));
+        let index = start()?;
+        if settings::are_wanted(&index.objects.config) {
+            settings::remove_leftover(dir);
+            return Ok(index);
+        }
+        drop(index);
+        if let Err(error) = settings::replace(dir) {
+            tracing::warn!(%error, "the index keeps the settings of an older release until the next start");
+        }
+        start()
     }
 
     fn start(dir: &Path) -> Result<Self, IndexError> {
@@ -92,20 +96,13 @@ impl FjallIndex {
         let guard = Arc::new(Guard::new(dir));
         let filter: Arc<dyn Factory> = guard.clone();
         let database = Database::builder(dir)
-            .cache_size(INDEX_CACHE_BYTES)
+            .cache_size(settings::cache_bytes(cgroup::memory_total()))
             .worker_threads_unchecked(0)
             .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .manual_journal_persist(true)
             .open()
             .map_err(from_fjall)?;
-        let options = || {
-            KeyspaceCreateOptions::default()
-                .max_memtable_size(MEMTABLE_NEVER_FULL)
-                .manual_journal_persist(true)
-                .index_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
-                .filter_block_partitioning_policy(PartitioningPolicy::new(PARTITIONED))
-        };
-        let objects = database.keyspace(KEYSPACE, options).map_err(from_fjall)?;
+        let objects = database.keyspace(KEYSPACE, settings::wanted).map_err(from_fjall)?;
         let next = objects.tree.get_highest_seqno().map_or(0, |highest| highest + 1);
         database.supervisor.seqno.fetch_max(next);
         database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());

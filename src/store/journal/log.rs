@@ -20,7 +20,10 @@ pub struct Segment<F> {
 
 /// A new segment is written page by page. Larger pieces make the page cache keep large folios, and then every sync of a
 /// small group writes a whole one: measured, four times the bytes.
-const FILL_PIECE_BYTES: usize = 4096;
+pub(super) const FILL_PIECE_BYTES: usize = 4096;
+/// Groups of a busy journal are as large as such a folio. These pieces halve the processor time of a segment, as reusing
+/// old segments would.
+pub(super) const BUSY_FILL_PIECE_BYTES: usize = 32 * 1024;
 
 /// A cut is zeroed in pieces of this size, so that a large one needs no large buffer.
 const ZERO_PIECE_BYTES: usize = 256 * 1024;
@@ -68,9 +71,19 @@ pub(super) struct Owed {
 /// # Errors
 /// Of the disk; nothing exists under the segment's name then, and what was begun is removed.
 pub fn prepare<D: Disk>(disk: &D, tag: u64, number: u64, size: u64) -> io::Result<Segment<D::File>> {
+    prepare_in_pieces(disk, tag, number, size, FILL_PIECE_BYTES)
+}
+
+pub(super) fn prepare_in_pieces<D: Disk>(
+    disk: &D,
+    tag: u64,
+    number: u64,
+    size: u64,
+    piece: usize,
+) -> io::Result<Segment<D::File>> {
     let name = format::segment_name(number);
     let begun = format!("{name}.new");
-    let made = fill(disk, &begun, tag, number, size);
+    let made = fill(disk, &begun, tag, number, size, piece);
     let file = match made {
         Ok(file) => file,
         Err(error) => {
@@ -84,18 +97,18 @@ pub fn prepare<D: Disk>(disk: &D, tag: u64, number: u64, size: u64) -> io::Resul
     Ok(Segment { number, size, file })
 }
 
-fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64) -> io::Result<D::File> {
+fn fill<D: Disk>(disk: &D, name: &str, tag: u64, number: u64, size: u64, piece: usize) -> io::Result<D::File> {
     if disk.list()?.iter().any(|known| known == name) {
         disk.remove(name)?;
     }
     let file = disk.create(name)?;
     let mut first = format::segment_header(tag, number, size);
-    first.resize(FILL_PIECE_BYTES.min(usize::try_from(size).unwrap_or(FILL_PIECE_BYTES)), 0);
+    first.resize(piece.min(usize::try_from(size).unwrap_or(piece)), 0);
     disk::write_all_at(&file, &first, 0)?;
     let mut at = first.len() as u64;
     loop {
         let to = size.min(at + FILL_SYNC_BYTES);
-        zero_in_pieces(&file, at, to, FILL_PIECE_BYTES)?;
+        zero_in_pieces(&file, at, to, piece)?;
         file.sync_data()?;
         if to == size {
             return Ok(file);

@@ -32,6 +32,9 @@ pub(crate) const JOURNAL_MARK_IDLE: Duration = Duration::from_millis(10);
 /// Measured: a group of 20 and more keeps the cost of a sync per write below that of the request around it.
 const GROUP_GATHER_MAX: Duration = Duration::from_micros(1500);
 
+/// From this rate on a journal counts as busy.
+const BUSY_BYTES_PER_MS: u64 = 4096;
+
 /// A record's place in the order of all records since this open, from 1.
 pub type Sequence = u64;
 
@@ -289,8 +292,13 @@ impl<D: Disk> Drop for Journal<D> {
 type Wanted<D> = (Arc<D>, u64, u64, u64);
 
 fn prepare_segments<D: Disk>(asked: &mpsc::Receiver<Wanted<D>>, shared: &Shared<D::File>) {
+    let mut last_bytes = (time::mono(), 0);
     while let Ok((disk, tag, number, size)) = asked.recv() {
-        let prepared = log::prepare(&*disk, tag, number, size)
+        let (then, before) =
+            std::mem::replace(&mut last_bytes, (time::mono(), shared.stats.bytes.load(Ordering::Relaxed)));
+        let is_busy = (last_bytes.1 - before) / time::millis(then.elapsed()).max(1) >= BUSY_BYTES_PER_MS;
+        let piece = if is_busy { log::BUSY_FILL_PIECE_BYTES } else { log::FILL_PIECE_BYTES };
+        let prepared = log::prepare_in_pieces(&*disk, tag, number, size, piece)
             // The writer tries again itself when it needs the segment, and answers its clients with what it finds.
             .inspect_err(|error| tracing::warn!(%error, segment = number, "the next journal segment is not prepared"))
             .ok();

@@ -98,6 +98,9 @@ const PAGES: &[(&str, &str)] = &[
     ("certificates", "/settings/certificates"),
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),
+    ("fleets", "/fleets"),
+    ("fleet", "/fleets/airports"),
+    ("fleet-device", "/fleets/airports/device?id=EDDF"),
     ("mail", "/settings/mail"),
     ("vendor", "/settings/vendor"),
     ("connections", "/settings/connections"),
@@ -153,6 +156,7 @@ async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     house.furnish().await;
     let sink = json!({ "buckets": ["void"], "to": "pull" });
     assert_eq!(ask(&house.node.owner(), "PUT", "sinks/erp", sink).await.status, 201);
+    crate::fleets::furnish(&house.node.owner()).await;
     crate::maps::furnish(&house.node.owner()).await;
     house.sign_in().await;
     for (name, path) in PAGES {

@@ -7,10 +7,11 @@ use futures_util::future::join_all;
 use hyper::Method;
 use hyper::body::Bytes;
 use ringfort::cli::client::{Client, Connection, full};
+use ringfort_bench::Channel;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::etcd::{Channel, Etcd};
+use super::etcd::Etcd;
 use crate::cluster::Cluster;
 use crate::support::{BINARY, Reply, assert_speed};
 use crate::wire::setting;

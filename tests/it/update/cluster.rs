@@ -31,7 +31,9 @@ pub async fn level_waits_for_finish(site: &Site) {
     assert!(refused.text().contains("`ringfort update finish`"), "{refused:?}");
     let source =
         json!({ "from": site.nodes[0].url().await + "/healthz", "bucket": "feed", "every": "400d" }).to_string();
+    let fleet = crate::fleets::definition(&crate::fleets::factory()).to_string();
     let features = [
+        ("PUT", "/v1/fleets/meters", fleet.as_str()),
         ("POST", "/v1/site/invite", r#"{"buckets":["watched"]}"#),
         ("PUT", "/v1/buckets/devices", r#"{"kind":"register"}"#),
         ("PUT", "/v1/documents/tariff", "{}"),

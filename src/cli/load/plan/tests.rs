@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::{Arrival, Operation, Plan, Shape};
 
-const SHAPE: Shape = Shape { rate: 10_000, length: Duration::from_secs(20), mix: 95, devices: 1_000_000, seed: 7 };
+const SHAPE: Shape =
+    Shape { rate: 10_000, length: Duration::from_secs(20), mix: 95, devices: 1_000_000, seed: 7, is_in_turn: false };
 
 fn all(shape: Shape) -> Vec<Arrival> {
     let mut plan = Plan::new(shape);

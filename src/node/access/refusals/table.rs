@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ringfort_proto::control::fleets::Lapse;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
@@ -124,7 +125,12 @@ impl Refusals {
             Shown::Invalid(hash) => match (state.token_with_hash(hash), state.removed_token(hash)) {
                 (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
                 (None, Some(name)) => (TokenState::Removed, Some(name.into())),
-                (None, None) => (TokenState::Unknown, None),
+                (None, None) => match self.fleets.recognise(hash) {
+                    Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
+                    Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
+                    Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
+                    Some((_, Some(Lapse::TooEarly))) | None => (TokenState::Unknown, None),
+                },
             },
         };
         // A stranger must not get words of their own into a report.
@@ -141,7 +147,9 @@ impl Refusals {
     fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let (table, steady_ms) = (self.table.lock(), time::steady_ms().0);
         let view = |(group, row): (&Group, &Row)| {
-            let keeps_failing = row.keeps_failing(group, steady_ms) && !is_failure_of_cluster(group.code);
+            // An admin who blocks a device wants it refused.
+            let needs_nobody = is_failure_of_cluster(group.code) || group.code == "device_blocked";
+            let keeps_failing = row.keeps_failing(group, steady_ms) && !needs_nobody;
             wanted(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
                 token: group.token.as_deref().map(str::to_owned),

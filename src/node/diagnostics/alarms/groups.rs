@@ -34,6 +34,7 @@ fn cause(group: &RefusalView, state: &State) -> String {
         (_, TokenState::Removed, Some(token), _) => format!("The {token} was removed, and is still in use"),
         (_, TokenState::Expired, Some(token), _) => format!("The {token} has expired, and is still in use"),
         (_, TokenState::Unknown, ..) => format!("Requests{within} come with a token that this cluster does not know"),
+        ("too_many_requests", ..) => format!("A device{with} sends more requests than its fleet allows"),
         ("unauthorized", ..) => format!("Requests{within} come without a token"),
         ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{within}"),
         ("no_such_bucket", .., Some(name)) => {
@@ -44,8 +45,12 @@ fn cause(group: &RefusalView, state: &State) -> String {
                 if was_removed { "was removed" } else { "does not exist" }
             )
         }
-        ("connections_full", ..) => "All connections that this machine allows are in use, so new ones wait".to_owned(),
-        ("connections_of_one_address", ..) => "One address has reached its limit of connections".to_owned(),
+        ("connections_full", ..) => {
+            "All connections that this machine allows are in use (`connections_max`), so new ones wait".to_owned()
+        }
+        ("connections_of_one_address", ..) => {
+            "One address has reached its limit of connections (`connections_per_address`)".to_owned()
+        }
         ("busy", ..) => "This machine has reached its limit of requests at once, and answers `busy`".to_owned(),
         ("tls_handshake", ..) => "TLS handshakes fail".to_owned(),
         _ => format!("Requests{with}{within} are answered with `{code}`"),

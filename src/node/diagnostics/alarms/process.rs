@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use crate::Node;
 use crate::diagnostics::inside::procfs;
-use crate::diagnostics::inside::procfs::{Paging, ProcessorLimit, ThreadLimit};
+use crate::diagnostics::inside::procfs::Paging;
+use ringfort_base::cgroup;
+use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
 use ringfort_base::{open_files, program, release, time};
 use ringfort_proto::control::restore;
 use ringfort_proto::control::update::Progress;
@@ -52,7 +54,7 @@ impl Node {
     }
 
     fn lacks_threads(&self) -> Option<Finding> {
-        let ThreadLimit { limit, refused } = procfs::thread_limit()?;
+        let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
         if !self.0.upkeep.alarms.refused_threads.lock().look(time::steady_ms().0, refused) {
             return None;
         }
@@ -146,7 +148,7 @@ impl Node {
 
     fn lacks_processor(&self) -> Option<Finding> {
         let alarms = &self.0.upkeep.alarms;
-        let limited = procfs::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
+        let limited = cgroup::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
             (percent, alarms.held_back.lock().look(time::steady_ms().0, held_back_ms))
         });
         if let Some((limit, held_back)) = limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT) {

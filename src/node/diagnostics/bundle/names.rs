@@ -13,8 +13,8 @@ use ringfort_proto::control::State;
 /// A shorter name is a word of the texts, too.
 const NAME_LETTERS_MIN: usize = 2;
 /// What stands before a name in a sentence, also of one that is gone.
-const NAMED: [&str; 9] =
-    ["sink `", "source `", "user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
+const NAMED: [&str; 10] =
+    ["fleet `", "sink `", "source `", "user `", "task `", "token `", "bucket `", "node `", "machine `", "`, in `"];
 /// In the audit, what stands before the buckets and key prefixes of a limited token. They end the sentence.
 const AREAS: &str = ", only in `";
 
@@ -49,7 +49,7 @@ impl Names {
             .chain(state.tasks.all.keys())
             .chain(state.sections.sinks.by_name.keys())
             .cloned();
-        let tokens = state.tokens.values().map(|token| token.name.clone());
+        let tokens = state.tokens.values().map(|token| token.name.clone()).chain(state.sections.fleets.keys().cloned());
         let mut known: Vec<String> = members.chain(others).chain(tokens).collect();
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
         for entry in state.audit_chain(Chain::All).entries() {

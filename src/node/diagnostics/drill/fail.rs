@@ -7,8 +7,8 @@ use std::thread;
 
 use parking_lot::Mutex;
 
-use crate::diagnostics::inside::procfs::Group;
 use crate::worker;
+use ringfort_base::cgroup::Group;
 use ringfort_base::id::NodeId;
 use ringfort_base::{exit, memory};
 

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use ringfort_base::cgroup;
 use rustix::process::Signal;
 
 use crate::diagnostics::crashes::classify;
 use crate::diagnostics::crashes::classify::Findings;
 use crate::diagnostics::inside::procfs;
-use crate::diagnostics::inside::procfs::Group;
 use crate::diagnostics::logs::Logs;
+use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
 use ringfort_base::id::NodeId;
 use ringfort_base::{file_size, flight, time};
@@ -108,7 +109,7 @@ impl WatchedWorker {
     pub(super) fn start<T>(&mut self, start: impl FnOnce(Option<String>) -> io::Result<T>) -> io::Result<T> {
         self.note_group();
         self.oom_kills = procfs::oom_kills();
-        self.refused = procfs::thread_limit().map(|limit| limit.refused);
+        self.refused = cgroup::thread_limit().map(|limit| limit.refused);
         match &self.deck {
             Some(deck) => deck.hand_to(|number| start(Some(number))),
             None => start(None),
@@ -207,7 +208,7 @@ impl WatchedWorker {
 
     /// How many it may have, where it got no more.
     fn threads_refused(&self) -> Option<u64> {
-        let (before, now) = (self.refused?, procfs::thread_limit()?);
+        let (before, now) = (self.refused?, cgroup::thread_limit()?);
         (now.refused > before).then_some(now.limit)
     }
 

@@ -3,8 +3,9 @@
 //! ```text
 //! {"backup":{"format":1,"release":"0.2.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
+//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
-//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values, as an export has them
+//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any order
 //! {"key":"a","value":1}
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
 //! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
@@ -23,6 +24,7 @@ use ringfort_proto::kv::index;
 use serde::{Deserialize, Serialize};
 
 use crate::documents::backup::SavedVersion;
+use crate::fleets::manage::SavedFleet;
 use crate::sinks::saved::SavedChange;
 use ringfort_base::checksum::Running;
 use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
@@ -123,6 +125,8 @@ pub enum Part {
     Backup(Head),
     /// The second one.
     Access(Access),
+    /// These follow the second line.
+    Fleet(SavedFleet),
     /// One version of a document. These stand before the first bucket.
     Version(SavedVersion),
     /// Before the values of a bucket.

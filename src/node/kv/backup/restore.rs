@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::access::Caller;
 use crate::error::NodeError;
+use crate::fleets::manage::{self, SavedFleet};
 use crate::kv::admission::Permit;
 use crate::kv::backup::Backups;
 use crate::kv::backup::claim::Claim;
@@ -77,6 +78,7 @@ struct Contents {
     /// Values of the buckets that are wanted.
     rows: u64,
     has_undelivered: bool,
+    fleets: Vec<SavedFleet>,
 }
 
 impl RestoreOptions {
@@ -141,6 +143,7 @@ impl Contents {
                         is_wanted = options.wants(&bucket.name);
                         contents.buckets.push(bucket);
                     }
+                    Part::Fleet(fleet) => contents.fleets.push(fleet),
                     Part::Undelivered(_) => contents.has_undelivered = true,
                     Part::Version(_) | Part::Refused { .. } | Part::End(_) => {}
                 },
@@ -205,7 +208,7 @@ impl Restore {
         let settings = std::mem::take(&mut contents.access.settings);
         // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
         // buckets that are half full.
-        let mut access = is_whole.then_some(contents.access);
+        let mut access = is_whole.then_some((contents.access, contents.fleets));
         if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
             backups.restore_access(&caller, access, &mut report).await?;
         }
@@ -347,9 +350,10 @@ impl Backups {
     async fn restore_access(
         &self,
         caller: &Caller,
-        access: Access,
+        (access, fleets): (Access, Vec<SavedFleet>),
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
+        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
         let here = self.control.state();
         for (name, user) in access.users {
             self.control.recheck(caller)?;

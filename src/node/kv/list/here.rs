@@ -22,6 +22,8 @@ use ringfort_store::partition::StoreError;
 
 /// Bytes of rows in one answer to another node: a quarter of a frame, so that they hold up little on a lane. A row that is larger goes alone.
 const ROWS_BYTES: usize = 512 * 1024;
+/// Bytes of the values that wait for their turn. A value beyond its share is read again when that has come.
+const AHEAD_BYTES: usize = 4 * 1024 * 1024;
 
 /// What is walked.
 #[derive(Debug, Clone)]
@@ -80,7 +82,8 @@ impl PartialOrd for Head {
 
 struct Source {
     partition: PartitionId,
-    ready: VecDeque<Entry>,
+    /// Each with whether it is as deep as was asked.
+    ready: VecDeque<(Entry, bool)>,
     after: Vec<u8>,
     more: bool,
 }
@@ -107,7 +110,7 @@ impl Here {
     /// everything acked so far. Where a partition turns out to be lost, what is gathered does not count.
     pub(crate) fn gather(&mut self, limit: usize) -> Gathered {
         // Twice the even share: few partitions are asked a second time.
-        self.chunk = limit * 2 / self.part.partitions.len().max(1) + 2;
+        self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
         self.open();
         let (mut entries, mut weight) = (Vec::new(), 0);
         while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
@@ -144,12 +147,11 @@ impl Here {
     fn next(&mut self) -> Option<Entry> {
         loop {
             let Head { at, .. } = self.heap.pop()?;
-            let brief = self.sources.get_mut(at)?.ready.pop_front()?;
+            let (brief, is_complete) = self.sources.get_mut(at)?.ready.pop_front()?;
             self.advance(at);
-            if self.part.depth == Depth::Brief {
+            if is_complete {
                 return Some(brief);
             }
-            // Read again: what was met may have changed since, and only so many bytes are wanted at a time.
             match self.kv.0.store.read(&brief.place) {
                 Ok(Some(object)) => return Some(Entry::whole(brief.place, object.as_ref().clone())),
                 // Given up: the partition has moved, which is noticed behind this.
@@ -171,7 +173,7 @@ impl Here {
         {
             return self.lose(at, why);
         }
-        if let Some(first) = source.ready.front() {
+        if let Some((first, _)) = source.ready.front() {
             self.heap.push(Head { key: first.key().to_vec(), at, way: self.part.range.way });
         }
     }
@@ -190,6 +192,7 @@ impl Source {
         let Self { partition, ready, after, more } = self;
         *more = false;
         let (last, prefix) = (after.clone(), part.range.prefix.as_slice());
+        let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);
         let mut visit = |place: &IndexKey, object: Object| {
             let key = place.user_key();
             if !key.starts_with(prefix) {
@@ -200,7 +203,11 @@ impl Source {
                 return ControlFlow::Break(());
             }
             *after = key.to_vec();
-            ready.push_back(Entry::brief(place.clone(), object, part.kind));
+            ready.push_back(if part.depth == Depth::Whole && object.bytes_about() <= share {
+                (Entry::whole(place.clone(), object), true)
+            } else {
+                (Entry::brief(place.clone(), object, part.kind), part.depth == Depth::Brief)
+            });
             ControlFlow::Continue(())
         };
         let store = &kv.0.store;

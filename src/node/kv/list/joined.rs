@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ringfort_base::id::BucketId;
+use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map;
@@ -19,6 +19,18 @@ pub(crate) struct Joined {
     main: Side,
     strong: Option<Box<(Side, BTreeSet<String>)>>,
     way: Way,
+    order: Order,
+}
+
+/// Rows that a walk in any order takes in key order. A small bucket needs one round that way, and 256 the other.
+const ORDERED_ROWS: usize = 4000;
+
+enum Order {
+    Keys,
+    /// By key for so many more rows.
+    KeysFor(usize),
+    /// The partition that is walked, and the key behind which each begins.
+    Partition(PartitionId, Vec<u8>),
 }
 
 struct Side {
@@ -61,12 +73,38 @@ impl Joined {
         let view = kv.view();
         let strong = view.state.strong_fields(bucket);
         let strong = strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
-        Self { main: side(bucket, depth), strong, way: range.way }
+        Self { main: side(bucket, depth), strong, way: range.way, order: Order::Keys }
+    }
+
+    /// Lets a large bucket come one partition after the other. In key order, each step seeks in all 256 for a few rows each.
+    /// A record and its strong fields lie in different partitions, so they stay in key order.
+    pub(crate) fn in_any_order(self) -> Self {
+        Self { order: Order::KeysFor(ORDERED_ROWS), ..self }
+    }
+
+    fn ready_alone(&mut self) -> Ready {
+        let walk = &mut self.main.walk;
+        let ready = walk.ready();
+        match (&mut self.order, &ready) {
+            (Order::KeysFor(0), Ready::Wanting) => {
+                self.order = Order::Partition(PartitionId(0), walk.behind().to_vec())
+            }
+            (Order::KeysFor(left), Ready::Entry(_)) => {
+                *left = left.saturating_sub(1);
+                return ready;
+            }
+            (Order::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => partition.0 += 1,
+            _ => return ready,
+        }
+        if let Order::Partition(partition, after) = &self.order {
+            walk.move_to(*partition, after.clone());
+        }
+        Ready::Wanting
     }
 
     /// As [`Walk::ready`]. The place of an entry tells only its key.
     pub(crate) fn ready(&mut self) -> Ready {
-        let Some((strong, names)) = self.strong.as_deref_mut() else { return self.main.walk.ready() };
+        let Some((strong, names)) = self.strong.as_deref_mut() else { return self.ready_alone() };
         if !self.main.peek() || !strong.peek() {
             return Ready::Wanting;
         }

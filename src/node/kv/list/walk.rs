@@ -20,7 +20,7 @@ use crate::kv::list::here::{Gathered, Here, Part, has_moved};
 use crate::worker;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, PARTITIONS, ROWS_BUDGET, ROWS_MAX};
+use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
 use ringfort_base::time;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
@@ -38,6 +38,7 @@ const DOUBTS_AT_ONCE: usize = 64;
 pub(crate) struct Walk {
     kv: Keys,
     bucket: BucketId,
+    partitions: Partitions,
     /// From behind the last key that was complete.
     range: Range,
     depth: Depth,
@@ -94,12 +95,30 @@ impl Walk {
         let depth =
             if kv.view().bucket(bucket).is_some_and(|known| known.kind == Kind::Map) { Depth::Whole } else { depth };
         let (kv, without) = (kv.clone(), BTreeMap::new());
-        Self { kv, bucket, range, depth, limit, run: None, settled: VecDeque::new(), without, why: None, turn }
+        Self {
+            kv,
+            bucket,
+            partitions: Partitions::ALL,
+            range,
+            depth,
+            limit,
+            run: None,
+            settled: VecDeque::new(),
+            without,
+            why: None,
+            turn,
+        }
     }
 
     /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
     pub(crate) fn widen(&mut self) {
         self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
+    }
+
+    /// Goes on in one partition alone, behind this key.
+    pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
+        (self.partitions, self.range.after, self.run) = (Partitions::from_iter([partition]), after, None);
+        self.settled.clear();
     }
 
     /// The last key that was complete, or where it began.
@@ -189,7 +208,7 @@ impl Walk {
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
         let (view, me) = (self.kv.view(), self.kv.me());
         let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
-        let partitions = view.state.layout.assignments();
+        let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
         let rules: Vec<(PartitionId, Quorum)> =
             partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
         let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &self.without) {
@@ -264,7 +283,7 @@ impl Walk {
         until_ms: u64,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
         // Its share, and some more: they are not spread evenly, and some are dead.
-        let share = self.limit * partitions.len() * 5 / (PARTITIONS * 4) + 16;
+        let share = self.limit * partitions.len() * 5 / (self.partitions.len() * 4) + 16;
         let request = RowsRequest {
             partitions,
             bucket: self.bucket,

@@ -22,6 +22,10 @@ const ORDERS: &[(&str, &[Kind])] = &[
     // From then on devices or people are refused what they had.
     ("removes bucket", &[Kind::AlarmRaised]),
     ("removes token", &[Kind::AlarmRaised]),
+    ("removes fleet", &[Kind::AlarmRaised]),
+    ("changes fleet", &[Kind::AlarmRaised]),
+    ("sets fleet", &[]),
+    ("blocks ", &[]),
     ("removes user", &[]),
     ("removes index", &[]),
     ("removes document", &[]),
@@ -62,7 +66,12 @@ pub(super) fn is_ordered(effect: &Entry, told: &str) -> bool {
     let brings = order(words).is_some_and(|kinds| effect.kind().is_some_and(|kind| kinds.contains(&kind)));
     // Whoever lost a token is refused for that, and who lost a bucket for this.
     let is_refused_for = |code| {
-        let wrong = [(Code::AccessRefused, "removes bucket"), (Code::RequestsRefused, "removes token")];
+        let wrong = [
+            (Code::AccessRefused, "removes bucket"),
+            (Code::RequestsRefused, "removes token"),
+            (Code::RequestsRefused, "removes fleet"),
+            (Code::RequestsRefused, "changes fleet"),
+        ];
         !wrong.iter().any(|(alarm, order)| *alarm == code && words.starts_with(order))
     };
     let names_it = |node: NodeId| {
@@ -86,6 +95,6 @@ pub fn takes_away(told: &str) -> bool {
     let sets_ttl = words.split_once("ttl from ").is_some_and(|(_, rest)| !rest.contains(" to none"));
     // The report has its own finding for a removed machine.
     (words.starts_with("removes ") && !words.starts_with("removes node"))
-        || words.starts_with("changes user")
+        || ["changes user", "changes fleet", "blocks "].iter().any(|start| words.starts_with(start))
         || (words.starts_with("changes bucket") && sets_ttl)
 }

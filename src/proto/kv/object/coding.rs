@@ -28,7 +28,9 @@ pub fn join(content_type: &str, coding: &str) -> Result<String, BadCoding> {
 /// The content type and the coding; the second is empty where there is none.
 #[must_use]
 pub fn split(stored: &str) -> (&str, &str) {
-    stored.split_once('\n').unwrap_or((stored, ""))
+    // Each read comes here several times, and a search by `split_once` takes longer to set up than this one takes.
+    let end = stored.bytes().position(|byte| byte == b'\n').unwrap_or(stored.len());
+    (stored.get(..end).unwrap_or_default(), stored.get(end + 1..).unwrap_or_default())
 }
 
 /// Whether a value of this type is shown as JSON where it parses. Whoever sends JSON with curl's `-d` names a form.

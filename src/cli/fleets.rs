@@ -1,0 +1,306 @@
+//! `ringfort fleet`. `keygen` and `token` need no cluster, so a factory can run them.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use ringfort_base::file::Privacy;
+use serde_json::{Value, json};
+
+use crate::client::{Client, escape};
+use crate::output::{Done, Failure};
+use crate::tasks::{cell, print_table, read};
+use crate::{output, prompt, secret};
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::PEM_BYTES_MAX;
+use ringfort_base::{time, user_file};
+use ringfort_node::fleets::jwt::Factory;
+use ringfort_node::fleets::keys;
+use ringfort_node::fleets::manage::{DeviceView, FleetView};
+use ringfort_proto::access::fleet::check_id;
+
+/// The longest ids, each byte escaped, fit into one request.
+const IDS_PER_REQUEST: usize = 240;
+
+#[derive(Subcommand, Debug)]
+pub enum FleetCommand {
+    /// Make a pair of keys: the private one for the factory, the public one for the cluster
+    Keygen {
+        /// The new file for the private key
+        #[arg(long, value_name = "FILE", default_value = "private.pem")]
+        private: PathBuf,
+        /// The new file for the public key
+        #[arg(long, value_name = "FILE", default_value = "public.pem")]
+        public: PathBuf,
+    },
+    /// Create a fleet, or replace its definition; blocked ids stay blocked
+    Create {
+        /// The fleet; its tokens have this name as `iss`
+        name: String,
+        /// A public key, Ed25519 or P-256; may be repeated
+        #[arg(long, value_name = "FILE", required = true)]
+        key: Vec<PathBuf>,
+        /// What a device may read, such as 'config/{id}/'; may be repeated
+        #[arg(long, value_name = "PATTERN")]
+        read: Vec<String>,
+        /// What a device may write, such as 'readings/{id}/'; may be repeated
+        #[arg(long, value_name = "PATTERN")]
+        write: Vec<String>,
+        /// Requests a second of one device [default: 100]
+        #[arg(long, value_name = "COUNT")]
+        rate: Option<u32>,
+    },
+    /// Print the token of a device; for several, a line with the id, a tab and the token
+    Token {
+        #[command(flatten)]
+        devices: Devices,
+        /// The fleet's private key
+        #[arg(long, value_name = "FILE", default_value = "private.pem")]
+        key: PathBuf,
+        /// How long the tokens are valid, such as 365d [default: for ever]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_ms)]
+        ttl: Option<u64>,
+    },
+    /// List all fleets
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show a device: its keys, and whether it is present or blocked
+    Device {
+        /// The fleet
+        name: String,
+        /// The device
+        id: String,
+    },
+    /// Shut devices out on all machines
+    Block(Devices),
+    /// Let devices in again
+    Unblock(Devices),
+    /// Print the ids that are blocked
+    Blocked {
+        /// The fleet
+        name: String,
+    },
+    /// Remove a fleet and its list of blocked ids; its data stays
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The fleet
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct Devices {
+    /// The fleet
+    name: String,
+    /// The devices
+    #[arg(required_unless_present = "ids")]
+    id: Vec<String>,
+    /// A file with one id on each line; `-` is standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "id")]
+    ids: Option<PathBuf>,
+}
+
+fn bad(what: impl std::fmt::Display, why: &str) -> Failure {
+    Failure::new(Exit::BadData, format!("{what}: {why}; nothing was changed"))
+}
+
+impl Devices {
+    /// All ids, checked before the first is used.
+    fn read(&self) -> Result<Vec<String>, Failure> {
+        let Some(file) = &self.ids else {
+            return self
+                .id
+                .iter()
+                .map(|id| check_id(id).map(|()| id.clone()).map_err(|why| bad(id.escape_debug(), &why)))
+                .collect();
+        };
+        let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
+        let text = text_of(&bytes).ok_or_else(|| bad(file.display(), "it is not text in UTF-8 or UTF-16"))?;
+        let text = text.replace("\r\n", "\n");
+        let lines = (1..)
+            .zip(text.trim_start_matches('\u{feff}').split(['\n', '\r']).map(str::trim))
+            .filter(|(_, id)| !id.is_empty());
+        let checked = |(number, id): (u64, &str)| {
+            // A table would give ids that match no device, and a stolen one would stay in.
+            let is_table = id.contains([',', ';', '"', '\t']);
+            let checked = if is_table {
+                Err("this looks like a table; save only the ids, one on each line".to_owned())
+            } else {
+                check_id(id)
+            };
+            checked.map(|()| id.to_owned()).map_err(|why| bad(format_args!("{}, line {number}", file.display()), &why))
+        };
+        lines.map(checked).collect()
+    }
+}
+
+/// PowerShell and Excel write UTF-16 with a byte order mark.
+fn text_of(bytes: &[u8]) -> Option<String> {
+    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else { return String::from_utf8(bytes.to_vec()).ok() };
+    String::from_utf16(&wide.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect::<Vec<_>>()).ok()
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/fleets/{}", escape(name.as_bytes()))
+}
+
+/// # Errors
+/// Of the files, the node or the way to it.
+pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+    let (answer, print): (_, fn(&Value) -> Done) = match command {
+        FleetCommand::Keygen { private, public } => return keygen(private, public),
+        FleetCommand::Token { devices, key, ttl } => return tokens(devices, key, *ttl, as_json),
+        FleetCommand::Create { name, key, read, write, rate } => {
+            // Read here, so that a private key is not sent by mistake.
+            let of_file = |file: &PathBuf| {
+                keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?).map_err(|why| bad(file.display(), &why))
+            };
+            let keys: Vec<String> = key
+                .iter()
+                .map(of_file)
+                .collect::<Result<Vec<_>, _>>()?
+                .concat()
+                .iter()
+                .map(keys::write_public)
+                .collect();
+            (
+                client()?
+                    .tell(
+                        Method::PUT,
+                        &path(name),
+                        &json!({ "keys": keys, "read": read, "write": write, "rate": rate }),
+                    )
+                    .await?,
+                print_fleet,
+            )
+        }
+        FleetCommand::Ls => (client()?.ask(Method::GET, "/v1/fleets").await?, print_fleets),
+        FleetCommand::Device { name, id } => (
+            client()?.ask(Method::GET, &format!("{}/devices/{}", path(name), escape(id.as_bytes()))).await?,
+            print_device,
+        ),
+        FleetCommand::Block(devices) => (block(&client()?, devices, "block").await?, print_fleet),
+        FleetCommand::Unblock(devices) => (block(&client()?, devices, "unblock").await?, print_fleet),
+        FleetCommand::Blocked { name } => return print_blocked(&client()?, name, as_json).await,
+        FleetCommand::Rm { name } => {
+            prompt::confirm(
+                &format!("This shuts out all devices of fleet {name}, and forgets which are blocked."),
+                name,
+            )?;
+            client()?.ask(Method::DELETE, &path(name)).await?;
+            output::note(format_args!("fleet {name} is removed"));
+            return Ok(());
+        }
+    };
+    if as_json {
+        output::json(&answer);
+        return Ok(());
+    }
+    print(&answer)
+}
+
+fn keygen(private: &Path, public: &Path) -> Done {
+    if let Some(taken) = [private, public].into_iter().find(|file| file.is_file()) {
+        return Err(bad(taken.display(), "this file exists"));
+    }
+    let key = keys::generate().map_err(|error| Failure::io("randomness", &error))?;
+    let factory = Factory::new(key.reveal().as_bytes()).map_err(|why| bad("the new key", &why))?;
+    user_file::write_new_secret(private, key.reveal().as_bytes())
+        .map_err(|error| Failure::io(private.display(), &error))?;
+    user_file::write(public, keys::write_public(&factory.public).as_bytes(), Privacy::Public)
+        .map_err(|error| Failure::io(public.display(), &error))?;
+    output::note(format_args!(
+        "{} makes tokens, so keep it in the factory; {} is for `fleet create --key`",
+        private.display(),
+        public.display()
+    ));
+    Ok(())
+}
+
+fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, as_json: bool) -> Done {
+    let factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
+    let (expires_ms, is_one) = (ttl_ms.map(|ms| time::wall_ms().saturating_add(ms)), devices.id.len() == 1);
+    for id in devices.read()? {
+        let token = factory.token(&devices.name, &id, expires_ms).map_err(|why| bad(&id, &why))?;
+        let line = match (as_json, is_one) {
+            (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
+            (false, true) => format!("{token}\n"),
+            (false, false) => format!("{id}\t{token}\n"),
+        };
+        output::raw(line.as_bytes()).map_err(|error| Failure::io("standard output", &error))?;
+    }
+    Ok(())
+}
+
+async fn block(client: &Client, devices: &Devices, verb: &str) -> Result<Value, Failure> {
+    let (ids, path) = (devices.read()?, path(&devices.name));
+    for (done, some) in (0..).step_by(IDS_PER_REQUEST).zip(ids.chunks(IDS_PER_REQUEST)) {
+        let told = client.tell(Method::POST, &format!("{path}/{verb}"), &json!({ "ids": some })).await;
+        told.inspect_err(|_| {
+            if done > 0 {
+                output::note(format_args!("the first {done} ids are done; the same command continues"));
+            }
+        })?;
+    }
+    client.ask(Method::GET, &path).await
+}
+
+async fn print_blocked(client: &Client, name: &str, as_json: bool) -> Done {
+    let mut after = Some(String::new());
+    while let Some(last) = after {
+        let page =
+            client.ask(Method::GET, &format!("{}/blocked?after={}", path(name), escape(last.as_bytes()))).await?;
+        for id in read::<Vec<String>>(page.get("ids"))? {
+            output::line(if as_json { json!({ "id": id }).to_string() } else { id });
+        }
+        after = read(page.get("next"))?;
+    }
+    Ok(())
+}
+
+fn print_fleet(answer: &Value) -> Done {
+    print_fleets(&json!({ "fleets": [answer] }))
+}
+
+fn print_fleets(answer: &Value) -> Done {
+    let row = |it: FleetView| {
+        [
+            it.name,
+            it.read.join(" "),
+            it.write.join(" "),
+            format!("{}/s", it.rate),
+            it.fingerprints.join(" "),
+            it.blocked.to_string(),
+        ]
+    };
+    print_table(
+        answer.get("fleets"),
+        ["NAME", "READ", "WRITE", "RATE", "KEYS", "BLOCKED"],
+        row,
+        "there are no fleets; `ringfort fleet create` makes one",
+    )
+}
+
+fn print_device(answer: &Value) -> Done {
+    let device: DeviceView = read(Some(answer))?;
+    output::line(format_args!(
+        "{} of fleet {} is {}",
+        device.id,
+        device.fleet,
+        if device.blocked { "blocked" } else { "not blocked" }
+    ));
+    for part in device.parts {
+        output::line(cell(&format!("{}/{} ({})", part.bucket, part.prefix, part.rights())));
+        let present = part
+            .present
+            .iter()
+            .map(|it| format!("{} is {} since {}, at {}", it.id, it.state, it.since, it.machines.join(", ")));
+        let keys = part.keys.iter().map(|it| format!("{}, {}, written {}", it.key, output::size(it.size), it.written));
+        present
+            .chain(keys)
+            .chain(part.more.then(|| "and more".to_owned()))
+            .chain(part.error.clone())
+            .for_each(|line| output::line(format_args!("  {}", cell(&line))));
+    }
+    Ok(())
+}

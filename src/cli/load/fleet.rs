@@ -1,0 +1,50 @@
+//! A fleet for one load run. Its private key exists only in this process.
+
+use hyper::Method;
+use serde_json::json;
+
+use crate::client::{Client, Target};
+use crate::output::{self, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_node::fleets::jwt::Factory;
+use ringfort_node::fleets::keys;
+use ringfort_proto::access::fleet::{ID, RATE_MAX};
+
+pub struct Fleet {
+    name: String,
+    factory: Factory,
+}
+
+fn internal(why: impl ToString) -> Failure {
+    Failure::new(Exit::Internal, why.to_string())
+}
+
+impl Fleet {
+    /// # Errors
+    /// Of the node or the way to it.
+    pub async fn create(client: &Client, bucket: &str) -> Result<Self, Failure> {
+        if matches!(client.target(), Target::Socket(_)) {
+            return Err(Failure::new(
+                Exit::Usage,
+                "--fleet needs --url and a token, because the control socket checks no tokens",
+            ));
+        }
+        let factory = Factory::new(keys::generate().map_err(internal)?.reveal().as_bytes()).map_err(internal)?;
+        let (name, own) = (format!("load-{}", factory.public.fingerprint()), [format!("{bucket}/{ID}")]);
+        let definition =
+            json!({ "keys": [keys::write_public(&factory.public)], "read": own, "write": own, "rate": RATE_MAX });
+        client.tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition).await?;
+        Ok(Self { name, factory })
+    }
+
+    /// Signed anew for each request, so that a device costs no memory here. Ed25519 gives the same token each time.
+    pub fn bearer(&self, device: u64) -> Result<String, Failure> {
+        Ok(format!("Bearer {}", self.factory.token(&self.name, &format!("device-{device}"), None).map_err(internal)?))
+    }
+
+    pub async fn remove(&self, client: &Client) {
+        if client.ask(Method::DELETE, &format!("/v1/fleets/{}", self.name)).await.is_err() {
+            output::note(format_args!("the fleet of this run stays; remove it with: ringfort fleet rm {}", self.name));
+        }
+    }
+}

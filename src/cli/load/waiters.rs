@@ -1,0 +1,112 @@
+//! Devices that connect all at once, read their key, and then wait for it to change.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use hyper::Method;
+use serde::Serialize;
+
+use super::lanes::Work;
+use crate::client::Client;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
+use ringfort_base::time;
+
+/// Before a device tries again, and up to as much more.
+const PAUSE_MS: u64 = 1000;
+
+pub struct Waiters<'a> {
+    client: &'a Client,
+    work: &'a Work,
+    began: Instant,
+    counts: Cell<Waited>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Waited {
+    devices: usize,
+    /// Those whose first read was answered.
+    served: usize,
+    /// When the last of them was.
+    served_after_s: f64,
+    /// Long polls that were answered, with a change or at their end.
+    answered: u64,
+    /// Connections and requests that failed, and were tried again.
+    retries: u64,
+}
+
+impl<'a> Waiters<'a> {
+    pub fn new(client: &'a Client, work: &'a Work) -> Self {
+        Self { client, work, began: time::mono(), counts: Cell::default() }
+    }
+
+    pub async fn run(&self, devices: usize) -> Infallible {
+        (0..devices as u64).map(|device| self.device(device)).collect::<FuturesUnordered<_>>().count().await;
+        std::future::pending().await
+    }
+
+    pub fn report(&self, devices: usize) -> Waited {
+        Waited { devices, ..self.counts.get() }
+    }
+
+    async fn device(&self, device: u64) {
+        let mut is_served = false;
+        loop {
+            let _any_failure = self.converse(device, &mut is_served).await;
+            self.counts.update(|it| Waited { retries: it.retries + 1, ..it });
+            tokio::time::sleep(Duration::from_millis(PAUSE_MS + device % PAUSE_MS)).await;
+        }
+    }
+
+    /// Returns when the machine refuses, or has no room for a waiter.
+    async fn converse(&self, device: u64, is_served: &mut bool) -> Done {
+        let (mut connection, mut query, mut etag) = (Box::pin(self.client.open()).await?, "", None::<String>);
+        loop {
+            let condition = etag.as_deref().map(|etag| ("if-none-match", etag));
+            let mut answer = self
+                .work
+                .send(&mut connection, Method::GET, (device, query), condition.as_slice(), Bytes::new())
+                .await?;
+            while answer.piece().await?.is_some() {}
+            if ![200, 304, 404].contains(&answer.head.status.as_u16()) || answer.header("retry-after").is_some() {
+                return Ok(());
+            }
+            if !std::mem::replace(is_served, true) {
+                self.counts.update(|it| Waited {
+                    served: it.served + 1,
+                    served_after_s: self.began.elapsed().as_secs_f64(),
+                    ..it
+                });
+            } else if !query.is_empty() {
+                self.counts.update(|it| Waited { answered: it.answered + 1, ..it });
+            }
+            (query, etag) = ("?wait=60s", answer.header("etag").map(str::to_owned));
+        }
+    }
+}
+
+impl Waited {
+    pub fn judge(&self) -> Done {
+        let unserved = self.devices - self.served;
+        if unserved == 0 {
+            Ok(())
+        } else {
+            Err(Failure::new(Exit::CheckFailed, format!("{unserved} waiting devices were never served")))
+        }
+    }
+}
+
+impl fmt::Display for Waited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { devices, served, served_after_s, answered, retries } = self;
+        write!(
+            f,
+            "{served} of {devices} waiting devices were served within {served_after_s:.1} s; {answered} long polls answered, {retries} retries"
+        )
+    }
+}

@@ -1,0 +1,174 @@
+//! `/fleets`: all fleets, one fleet with its blocked ids, and one device.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::{data, page, show};
+use ringfort_http::path;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_node::error::NodeError;
+use ringfort_node::fleets::manage::{DeviceView, Document, FleetView};
+use ringfort_proto::control::rejection::Reason;
+
+pub const LIST: &str = "/fleets";
+pub const ONE: &str = "/fleets/{name}";
+pub const DEVICE: &str = "/fleets/{name}/device";
+pub const REMOVE: &str = "/fleets/{name}/remove";
+/// The longest keys and patterns, with every byte escaped.
+const FORM_BYTES_MAX: usize = 32 * 1024;
+const BLOCKED_SHOWN: usize = 100;
+const DONE: &[(&str, &str)] = &[
+    ("create", "The fleet is created. Its devices can connect now."),
+    ("change", "The fleet is changed."),
+    ("remove", "The fleet is removed. Its data stays."),
+    ("block", "The device is blocked on all machines."),
+    ("unblock", "The device can connect again."),
+];
+
+#[derive(Template)]
+#[template(path = "fleets/page.html")]
+struct Fleets {
+    page: Page,
+    all: Vec<FleetView>,
+    /// None on the list.
+    fleet: Option<FleetView>,
+    /// A page of its blocked ids, and whether more follow.
+    blocked: (Vec<String>, bool),
+    /// What was typed, and refused.
+    typed: Option<Form>,
+    done: &'static str,
+    wrong: String,
+}
+
+#[derive(Template)]
+#[template(path = "fleets/device.html")]
+struct Device {
+    page: Page,
+    device: DeviceView,
+    done: &'static str,
+}
+
+impl Fleets {
+    async fn of(node: &Node, visit: &Visit, name: Option<&str>, after: &str) -> Result<Self, NodeError> {
+        let page = Page::new(
+            node,
+            visit,
+            Section::Access,
+            name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}")),
+        );
+        let (fleet, blocked) = match name {
+            Some(name) => {
+                (Some(node.fleets().view(name).await?), node.fleets().blocked(name, after, BLOCKED_SHOWN).await?)
+            }
+            None => Default::default(),
+        };
+        Ok(Self { page, all: node.fleets().views(), fleet, blocked, typed: None, done: "", wrong: String::new() })
+    }
+
+    fn value(&self, field: &str) -> String {
+        match (&self.typed, &self.fleet, field) {
+            // A private key that was pasted by mistake does not go back to the browser.
+            (Some(form), ..) => {
+                Some(form.text(field)).filter(|text| !text.contains("PRIVATE KEY")).unwrap_or_default().to_owned()
+            }
+            (None, Some(fleet), "keys") => fleet.keys.concat(),
+            (None, Some(fleet), "read") => fleet.read.join("\n"),
+            (None, Some(fleet), "write") => fleet.write.join("\n"),
+            (None, Some(fleet), "rate") => fleet.rate.to_string(),
+            (None, ..) => String::new(),
+        }
+    }
+
+    /// Shows the form again with what was typed.
+    fn refuse(self, form: Form, error: NodeError) -> Answer {
+        let problem = Problem::from(error);
+        page::render_refused(&problem, &Self { typed: Some(form), wrong: show::sentence(&problem.detail), ..self })
+    }
+}
+
+fn document(form: &Form) -> Result<Document, NodeError> {
+    let lines = |field: &str| {
+        form.text(field).lines().map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
+    };
+    let rate = Some(form.text("rate").trim()).filter(|rate| !rate.is_empty()).map(str::parse).transpose();
+    let rate = rate.map_err(|_text| Reason::Invalid.because("rate: must be a whole number"))?;
+    Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate })
+}
+
+/// `GET /fleets`.
+pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    page::render(&Fleets { done: page::done(&uri, DONE)?, ..Fleets::of(&node, &visit, None, "").await? })
+}
+
+/// `GET /fleets/{name}?after=`.
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["after", "done"])?);
+    page::render(&Fleets {
+        done: page::done_of(&query, DONE)?,
+        ..Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?
+    })
+}
+
+/// `POST /fleets`.
+pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    let name = form.text("name").trim().to_owned();
+    let made = async {
+        if node.fleets().view(&name).await.is_ok() {
+            return Err(Reason::Conflict.because(format!("there is a fleet `{name}` already")).into());
+        }
+        node.fleets().put(&visit.caller, &name, &document(&form)?).await
+    };
+    match made.await {
+        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
+        Err(error) => Fleets::of(&node, &visit, None, "").await?.refuse(form, error),
+    }
+}
+
+/// `POST /fleets/{name}`.
+pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let before = Fleets::of(&node, &visit, Some(&name), "").await?;
+    let changed = async { node.fleets().put(&visit.caller, &name, &document(&form)?).await };
+    match changed.await {
+        Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
+        Err(error) => before.refuse(form, error),
+    }
+}
+
+/// `POST /fleets/{name}/remove`.
+pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    if form.text("confirm").trim() != name {
+        return Err(
+            Problem::unprocessable("not_confirmed", "type the fleet's name to remove it; nothing was changed").into()
+        );
+    }
+    node.fleets().remove(&visit.caller, &name).await?;
+    Ok(page::see_other(&format!("{LIST}?done=remove")))
+}
+
+/// `GET /fleets/{name}/device?id=`.
+pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["id", "done"])?);
+    let device = node.fleets().device(&name, query.text("id")?.unwrap_or_default()).await?;
+    page::render(&Device {
+        page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
+        device,
+        done: page::done_of(&query, DONE)?,
+    })
+}
+
+/// `POST /fleets/{name}/device`: blocks it, or lets it in again.
+pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
+    let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
+    let (id, done) = (form.text("id"), if form.text("do") == "unblock" { "unblock" } else { "block" });
+    node.fleets().set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
+    Ok(page::see_other(&format!("{LIST}/{name}/device?id={}&done={done}", data::escape(id.as_bytes()))))
+}

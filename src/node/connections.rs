@@ -1,0 +1,74 @@
+//! How many connections of devices this machine takes.
+
+use ringfort_base::cgroup;
+use ringfort_base::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS};
+use ringfort_base::open_files;
+use ringfort_config::Config;
+
+/// Open files that are not connections: segments, tables of the index, sockets of our own.
+const OPEN_FILES_RESERVE: usize = 512;
+/// What a connection costs at most while it waits, over TLS and with its socket in the kernel.
+const CONNECTION_BYTES: u64 = 40 * 1024;
+/// Connections may take one part in so many of the memory.
+const MEMORY_SHARE: u64 = 3;
+/// Also on a small machine: earlier releases took so many.
+const BY_MEMORY_MIN: usize = 10_000;
+
+/// Past either limit, the connection that has rested longest makes room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    pub all: usize,
+    pub per_address: usize,
+}
+
+impl ConnectionLimits {
+    /// Raises the limit of open files as far as the system allows. The rescue console has no `config`.
+    #[must_use]
+    pub fn of_machine(config: Option<&Config>) -> Self {
+        let files = open_files::raise_limit().unwrap_or_else(|error| {
+            tracing::warn!(%error, "the limit of open files cannot be raised");
+            open_files::limit()
+        });
+        let number = |key| config?.named(key)?.parse().ok();
+        let configured = number("connections_max");
+        let all = most(configured, cgroup::memory_total(), files);
+        if all < configured.unwrap_or(BY_MEMORY_MIN) {
+            tracing::warn!(
+                open_files = files,
+                connections = all,
+                "fewer connections are served, because this process may not open more files; raise LimitNOFILE"
+            );
+        }
+        Self { all, per_address: number("connections_per_address").unwrap_or(CONNECTIONS_PER_ADDRESS) }
+    }
+
+    #[must_use]
+    pub fn of(all: usize) -> Self {
+        Self { all, per_address: CONNECTIONS_PER_ADDRESS }
+    }
+}
+
+fn most(configured: Option<usize>, memory: Option<u64>, files: usize) -> usize {
+    let by_memory = usize::try_from(memory.unwrap_or(0) / MEMORY_SHARE / CONNECTION_BYTES).unwrap_or(CONNECTIONS_MAX);
+    // A small limit of files is shared evenly.
+    let by_files = files.saturating_sub(OPEN_FILES_RESERVE).max(files / 2);
+    configured.unwrap_or(by_memory.clamp(BY_MEMORY_MIN, CONNECTIONS_MAX)).min(by_files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::most;
+
+    #[test]
+    fn the_limit_follows_memory_and_files_unless_it_is_set() {
+        let (gib, files) = (1 << 30, 1 << 20);
+        assert_eq!(
+            [None, Some(gib / 2), Some(4 * gib), Some(32 * gib)].map(|memory| most(None, memory, files)),
+            [10_000, 10_000, 34_952, 279_620]
+        );
+        assert_eq!(
+            [most(Some(250_000), Some(gib), files), most(Some(250_000), None, 20_000), most(None, None, 600)],
+            [250_000, 19_488, 300]
+        );
+    }
+}

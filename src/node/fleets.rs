@@ -1,0 +1,153 @@
+//! Fleets: devices that each have a token of their own, which a factory signed. This lets them in, and keeps each to its
+//! rate. `proto::access::fleet` decides what a device reaches.
+
+pub mod jwt;
+pub mod keys;
+pub mod manage;
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+
+use crate::access::Caller;
+use crate::control::Control;
+use crate::diagnostics::telemetry::Gauge;
+use crate::kv::Keys;
+use crate::presence::Presence;
+use ringfort_base::{checksum, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::fleet::{Device, Pace};
+use ringfort_proto::control::fleets::Lapse;
+
+/// Tokens whose check is remembered, about 12 MiB. Any other token costs one signature check.
+const REMEMBERED: usize = 16_384;
+/// Before a fleet's name where a token's name would stand. No token's name has a colon.
+pub const NAME_PREFIX: &str = "fleet:";
+
+pub struct Fleets {
+    control: Arc<Control>,
+    keys: Keys,
+    presence: Arc<Presence>,
+    /// By the hash of the token. A device that asks often stays in it, so its pace is not forgotten.
+    checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
+    signatures: AtomicU64,
+}
+
+struct Checked {
+    device: Arc<Device>,
+    caller: Caller,
+    pace: Mutex<Pace>,
+}
+
+/// Why a device is not let in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ShutOut {
+    /// For the device's developer.
+    Invalid(String),
+    Blocked,
+    TooFast {
+        rate: u32,
+    },
+}
+
+/// The other secrets of a cluster have no dots.
+#[must_use]
+pub fn is_device_token(bearer: &str) -> bool {
+    bearer.contains('.')
+}
+
+fn now_us() -> u64 {
+    time::steady_ms().0 * 1000
+}
+
+impl Fleets {
+    pub(crate) fn new(control: Arc<Control>, keys: Keys, presence: Arc<Presence>) -> Self {
+        Self { control, keys, presence, checked: OnceLock::new(), signatures: AtomicU64::new(0) }
+    }
+
+    /// The caller behind a device's token. Each call counts as a request of that device.
+    ///
+    /// # Errors
+    /// [`ShutOut`].
+    pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, ShutOut> {
+        let (state, hash) = (self.control.state(), checksum::sha256(&[bearer.as_bytes()]));
+        let is_current = |known: &Arc<Checked>| {
+            state
+                .sections
+                .fleets
+                .get(&known.device.fleet)
+                .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &known.device.definition))
+        };
+        let checked = match self.remembered(&hash).filter(is_current) {
+            Some(known) => known,
+            None => {
+                self.signatures.fetch_add(1, Ordering::Relaxed);
+                let checked = Arc::new(Checked::of(jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?));
+                self.checked.get_or_init(|| Cache::new(REMEMBERED)).insert(hash, Arc::clone(&checked));
+                checked
+            }
+        };
+        state.check_device(&checked.device, time::wall_ms()).map_err(|lapse| match lapse {
+            Lapse::Blocked => ShutOut::Blocked,
+            Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
+            Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
+            Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
+        })?;
+        let rate = checked.device.definition.rate;
+        if !checked.pace.lock().admit(rate, now_us()) {
+            return Err(ShutOut::TooFast { rate });
+        }
+        Ok(Caller { from, ..checked.caller.clone() })
+    }
+
+    /// Counts further operations of a request that was let in.
+    pub fn charge(&self, bearer: &str, operations: usize) {
+        if let Some(checked) = self.remembered(&checksum::sha256(&[bearer.as_bytes()])) {
+            checked.pace.lock().charge(operations as u64, checked.device.definition.rate, now_us());
+        }
+    }
+
+    fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
+        self.checked.get()?.get(hash)
+    }
+
+    /// The name of a token with a valid signature, and why it opens nothing, if so.
+    pub(crate) fn recognise(&self, hash: &[u8; 32]) -> Option<(Arc<str>, Option<Lapse>)> {
+        let checked = self.remembered(hash)?;
+        Some((
+            Arc::clone(&checked.caller.name),
+            self.control.state().check_device(&checked.device, time::wall_ms()).err(),
+        ))
+    }
+
+    pub(crate) fn gauges(&self) -> [Gauge; 2] {
+        let (signatures, blocked) =
+            (self.signatures.load(Ordering::Relaxed), self.control.state().blocked_devices() as u64);
+        [
+            Gauge {
+                name: "ringfort_fleet_checks_total",
+                help: "Tokens of devices that were checked, not remembered.",
+                value: signatures,
+            },
+            Gauge { name: "ringfort_fleet_blocked", help: "Devices that are blocked.", value: blocked },
+        ]
+    }
+}
+
+impl Checked {
+    fn of(device: Device) -> Self {
+        let device = Arc::new(device);
+        let caller = Caller {
+            // Without the id: logs and tables would get a row for each device.
+            name: format!("{NAME_PREFIX}{}", device.fleet).into(),
+            scopes: device.definition.scopes().into(),
+            via: Via::Token,
+            device: Some(Arc::clone(&device)),
+            ..Caller::anonymous(None)
+        };
+        Self { device, caller, pace: Mutex::default() }
+    }
+}

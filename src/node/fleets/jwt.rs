@@ -1,0 +1,201 @@
+//! Checks and makes the tokens of devices. `jsonwebtoken` reads and writes them; `ring` and `ed25519-dalek` do the cryptography.
+
+use std::sync::{Arc, Once};
+
+use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, signature};
+use ring::rand::SystemRandom;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey,
+};
+use serde::{Deserialize, Serialize};
+
+use super::keys;
+use ringfort_proto::access::fleet::{self, Device, PublicKey};
+use ringfort_proto::control::State;
+
+/// A token that names an audience must name this one (RFC 7519 §4.1.3).
+const AUDIENCE: &str = "ringfort";
+/// A factory's clock may be ahead by this much.
+const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
+/// One answer for both, so that a stranger learns no names of fleets.
+const FOREIGN: &str = "no key of the fleet in `iss` has signed this token";
+
+#[derive(Serialize, Deserialize)]
+struct Claims {
+    iss: String,
+    sub: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exp: Option<serde_json::Number>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nbf: Option<serde_json::Number>,
+}
+
+/// The crate's own providers would bring a second library of ciphers, with RSA.
+fn install_provider() {
+    static PROVIDER: CryptoProvider =
+        CryptoProvider { signer_factory, verifier_factory, key_utils: KeyUtils::new_unimplemented() };
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let _only_this_installs_one = PROVIDER.install_default();
+    });
+}
+
+enum Verifier {
+    /// dalek checks in half the time of `ring`, and the updater links it anyway.
+    Ed25519(ed25519_dalek::VerifyingKey),
+    P256(UnparsedPublicKey<Vec<u8>>),
+}
+
+fn verifier_factory(algorithm: &Algorithm, key: &DecodingKey) -> jsonwebtoken::errors::Result<Box<dyn JwtVerifier>> {
+    let bytes = key.try_get_as_bytes()?;
+    Ok(Box::new(if *algorithm == Algorithm::EdDSA {
+        let key = ed25519_dalek::VerifyingKey::try_from(bytes).ok().filter(|key| !key.is_weak());
+        Verifier::Ed25519(key.ok_or(ErrorKind::InvalidKeyFormat)?)
+    } else if *algorithm == Algorithm::ES256 {
+        Verifier::P256(UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, bytes.to_vec()))
+    } else {
+        return Err(ErrorKind::InvalidAlgorithm.into());
+    }))
+}
+
+impl signature::Verifier<Vec<u8>> for Verifier {
+    fn verify(&self, message: &[u8], signed: &Vec<u8>) -> Result<(), signature::Error> {
+        match self {
+            Self::Ed25519(key) => key.verify(message, &ed25519_dalek::Signature::from_slice(signed)?),
+            Self::P256(key) => key.verify(message, signed).map_err(|_unspecified| signature::Error::new()),
+        }
+    }
+}
+
+impl JwtVerifier for Verifier {
+    fn algorithm(&self) -> Algorithm {
+        match self {
+            Self::Ed25519(_) => Algorithm::EdDSA,
+            Self::P256(_) => Algorithm::ES256,
+        }
+    }
+}
+
+enum Pair {
+    Ed25519(Ed25519KeyPair),
+    P256(EcdsaKeyPair),
+}
+
+impl Pair {
+    fn of(pkcs8: &[u8]) -> Option<Self> {
+        let p256 = || {
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new()).ok().map(Self::P256)
+        };
+        Ed25519KeyPair::from_pkcs8_maybe_unchecked(pkcs8).ok().map(Self::Ed25519).or_else(p256)
+    }
+}
+
+fn signer_factory(_: &Algorithm, key: &EncodingKey) -> jsonwebtoken::errors::Result<Box<dyn JwtSigner>> {
+    Ok(Box::new(Pair::of(key.as_bytes()).ok_or(ErrorKind::InvalidKeyFormat)?))
+}
+
+impl signature::Signer<Vec<u8>> for Pair {
+    fn try_sign(&self, message: &[u8]) -> Result<Vec<u8>, signature::Error> {
+        let signed = match self {
+            Self::Ed25519(pair) => pair.sign(message),
+            Self::P256(pair) => {
+                pair.sign(&SystemRandom::new(), message).map_err(|_unspecified| signature::Error::new())?
+            }
+        };
+        Ok(signed.as_ref().to_vec())
+    }
+}
+
+impl JwtSigner for Pair {
+    fn algorithm(&self) -> Algorithm {
+        match self {
+            Self::Ed25519(_) => Algorithm::EdDSA,
+            Self::P256(_) => Algorithm::ES256,
+        }
+    }
+}
+
+/// Makes tokens with a fleet's private key.
+pub struct Factory {
+    header: Header,
+    key: EncodingKey,
+    pub public: PublicKey,
+}
+
+impl Factory {
+    /// # Errors
+    /// For people. It never quotes the key.
+    pub fn new(private_pem: &[u8]) -> Result<Self, String> {
+        install_provider();
+        let der = keys::read_private(private_pem)?;
+        let der = der.secret_pkcs8_der();
+        let pair = Pair::of(der).ok_or("this key is neither Ed25519 nor P-256")?;
+        let (key, public) = match &pair {
+            Pair::Ed25519(pair) => {
+                (EncodingKey::from_ed_der(der), PublicKey::Ed25519(pair.public_key().as_ref().to_vec()))
+            }
+            Pair::P256(pair) => (EncodingKey::from_ec_der(der), PublicKey::P256(pair.public_key().as_ref().to_vec())),
+        };
+        Ok(Self { header: Header::new(pair.algorithm()), key, public })
+    }
+
+    /// # Errors
+    /// The id breaks its rule.
+    pub fn token(&self, fleet: &str, id: &str, expires_ms: Option<u64>) -> Result<String, String> {
+        fleet::check_id(id)?;
+        let claims = Claims {
+            iss: fleet.to_owned(),
+            sub: id.to_owned(),
+            exp: expires_ms.map(|ms| ms.div_ceil(1000).into()),
+            nbf: None,
+        };
+        jsonwebtoken::encode(&self.header, &claims, &self.key).map_err(|error| error.to_string())
+    }
+}
+
+/// Checks the signature and the form. The caller checks the times and the block list, on every request.
+pub(super) fn verify(token: &str, state: &State) -> Result<Device, String> {
+    install_provider();
+    let unread = "this is no JWT with `alg` EdDSA or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
+    let unchecked = jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(|_broken| unread)?;
+    let algorithm =
+        Some(unchecked.header.alg).filter(|it| [Algorithm::EdDSA, Algorithm::ES256].contains(it)).ok_or(unread)?;
+    let definition = Arc::clone(state.sections.fleets.get(&unchecked.claims.iss).ok_or(FOREIGN)?.definition.arc());
+    let mut validation = Validation::new(algorithm);
+    validation.validate_exp = false;
+    validation.required_spec_claims.clear();
+    validation.set_audience(&[AUDIENCE]);
+    for (place, key) in definition.keys.iter().enumerate() {
+        // The key decides the algorithm, never the token.
+        let key = match key {
+            PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => DecodingKey::from_ed_der(key),
+            PublicKey::P256(point) if algorithm == Algorithm::ES256 => DecodingKey::from_ec_der(point),
+            PublicKey::Ed25519(_) | PublicKey::P256(_) => continue,
+        };
+        let Claims { iss, sub, exp, nbf } = match jsonwebtoken::decode(token, &key, &validation) {
+            Ok(checked) => checked.claims,
+            Err(error) if *error.kind() == ErrorKind::InvalidAudience => {
+                return Err(format!("this token's `aud` is not `{AUDIENCE}`"));
+            }
+            Err(_) => continue,
+        };
+        fleet::check_id(&sub)?;
+        let not_before_ms = nbf.as_ref().map_or(0, millis).saturating_sub(NOT_BEFORE_LEEWAY_MS);
+        return Ok(Device {
+            fleet: iss,
+            id: sub,
+            expires_ms: exp.as_ref().map(millis),
+            not_before_ms,
+            key: place,
+            definition: Arc::clone(&definition),
+        });
+    }
+    Err(FOREIGN.to_owned())
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates, as a time should")]
+fn millis(seconds: &serde_json::Number) -> u64 {
+    (seconds.as_f64().unwrap_or(0.0) * 1000.0) as u64
+}

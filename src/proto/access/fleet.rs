@@ -1,0 +1,306 @@
+//! A fleet gives each of its devices a part of the data by the device's id. This decides which keys an id reaches.
+
+use std::fmt;
+use std::sync::Arc;
+
+use ringfort_base::{checksum, codec};
+use serde::{Deserialize, Serialize};
+
+use super::rights::Area;
+use super::scope::{Need, Scope};
+
+/// Stands for the device's id in a pattern.
+pub const ID: &str = "{id}";
+pub const ID_BYTES_MAX: usize = 128;
+/// Each is tried on a token that is not valid.
+pub const KEYS_MAX: usize = 8;
+/// For reading, and as many for writing.
+pub const PATTERNS_MAX: usize = 16;
+pub const RATE_DEFAULT: u32 = 100;
+pub const RATE_MAX: u32 = 1_000_000;
+/// A device may send the requests of so many seconds at once, as after an outage.
+const BURST_US: u64 = 5_000_000;
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PublicKey {
+    Ed25519(Vec<u8>),
+    /// An uncompressed point.
+    P256(Vec<u8>),
+}
+
+/// `config/{id}/` is all keys that begin so, `online/{id}` is one key, and `firmware/stable/` is the same for all devices.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pattern {
+    /// The bucket, and what stands before the id.
+    head: Area,
+    /// What follows the id: nothing, or a slash and more. `None` in a pattern without an id.
+    tail: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    pub keys: Vec<PublicKey>,
+    pub read: Vec<Pattern>,
+    pub write: Vec<Pattern>,
+    /// Requests a second of one device at one machine.
+    pub rate: u32,
+}
+
+/// What a request names in a bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Target<'k> {
+    Key(&'k [u8]),
+    /// All keys that begin so.
+    Prefix(&'k [u8]),
+}
+
+/// A device whose token has a valid signature.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Device {
+    pub fleet: String,
+    pub id: String,
+    pub expires_ms: Option<u64>,
+    pub not_before_ms: u64,
+    /// The key that signed its token, by its place in `definition`.
+    pub key: usize,
+    /// As it was when the token was checked.
+    pub definition: Arc<Definition>,
+}
+
+/// A slash ends the id in every pattern. So an id without one reaches no key of another id.
+///
+/// # Errors
+/// The rule, without the id.
+pub fn check_id(id: &str) -> Result<(), String> {
+    let is_good = (1..=ID_BYTES_MAX).contains(&id.len()) && !id.contains(|c: char| c == '/' || c.is_control());
+    is_good
+        .then_some(())
+        .ok_or_else(|| format!("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character"))
+}
+
+impl PublicKey {
+    /// Tells keys apart in lists and in the audit.
+    #[must_use]
+    pub fn fingerprint(&self) -> String {
+        let (Self::Ed25519(bytes) | Self::P256(bytes)) = self;
+        codec::hex(&checksum::sha256(&[bytes])).chars().take(12).collect()
+    }
+}
+
+impl Target<'_> {
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Key(bytes) | Self::Prefix(bytes) => bytes,
+        }
+    }
+}
+
+impl Pattern {
+    /// # Errors
+    /// What is wrong, and what would do.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (head, tail) = text.split_once(ID).map_or((text, None), |(head, tail)| (head, Some(tail)));
+        let wrong = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
+        if text.len() > 2 * ID_BYTES_MAX {
+            return wrong("it has more than 256 bytes");
+        }
+        if [head, tail.unwrap_or_default()].iter().any(|part| part.contains(['{', '}'])) {
+            return wrong("it may have `{id}` once, and no other braces");
+        }
+        if tail.is_some() && !head.contains('/') {
+            return wrong("it begins with a bucket and a slash, such as `readings/{id}/`");
+        }
+        if tail.is_some_and(|tail| !tail.is_empty() && !tail.starts_with('/')) {
+            return wrong("a slash or the end must follow `{id}`, or one id could reach the keys of another");
+        }
+        Ok(Self { head: Area::parse(head)?, tail: tail.map(str::to_owned) })
+    }
+
+    /// Where it leads for this id.
+    #[must_use]
+    pub fn area(&self, id: &str) -> Area {
+        let own = self.tail.as_ref().map(|tail| format!("{id}{tail}")).unwrap_or_default();
+        Area { bucket: self.head.bucket.clone(), prefix: format!("{}{own}", self.head.prefix) }
+    }
+
+    #[must_use]
+    pub fn has_id(&self) -> bool {
+        self.tail.is_some()
+    }
+
+    /// Whether it is one key, and no prefix.
+    #[must_use]
+    pub fn is_one_key(&self) -> bool {
+        self.tail.as_ref().is_some_and(String::is_empty)
+    }
+
+    fn covers(&self, id: &str, bucket: &str, target: Target<'_>) -> bool {
+        let rest = target.bytes().strip_prefix(self.head.prefix.as_bytes()).filter(|_| self.head.bucket == bucket);
+        let Some(tail) = &self.tail else { return rest.is_some() };
+        rest.and_then(|rest| rest.strip_prefix(id.as_bytes())).is_some_and(|rest| match target {
+            _ if !tail.is_empty() => rest.starts_with(tail.as_bytes()),
+            Target::Key(_) => rest.is_empty(),
+            Target::Prefix(_) => false,
+        })
+    }
+
+    /// Whether an id in this pattern could spell the beginning of the other one, as `site` does in `data/{id}/` and `data/site/{id}/`.
+    #[must_use]
+    pub fn could_enter(&self, other: &Self) -> bool {
+        self.has_id() && self.head != other.head && self.head.covers(&other.head.bucket, other.head.prefix.as_bytes())
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.area(ID).fmt(f)
+    }
+}
+
+impl Definition {
+    pub fn patterns(&self) -> impl Iterator<Item = &Pattern> {
+        self.read.iter().chain(&self.write)
+    }
+
+    #[must_use]
+    pub fn scopes(&self) -> &'static [Scope] {
+        match (self.read.is_empty(), self.write.is_empty()) {
+            (false, false) => &[Scope::DeviceRead, Scope::DeviceWrite],
+            (false, true) => &[Scope::DeviceRead],
+            (true, _) => &[Scope::DeviceWrite],
+        }
+    }
+
+    /// # Errors
+    /// The limit that it breaks.
+    pub fn check(&self) -> Result<(), String> {
+        if self.keys.len() > KEYS_MAX {
+            return Err(format!("keys: a fleet has at most {KEYS_MAX}"));
+        }
+        if self.patterns().next().is_none() {
+            return Err("a fleet needs a pattern to read or to write, such as `readings/{id}/`".to_owned());
+        }
+        if self.read.len().max(self.write.len()) > PATTERNS_MAX {
+            return Err(format!("a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"));
+        }
+        (1..=RATE_MAX)
+            .contains(&self.rate)
+            .then_some(())
+            .ok_or_else(|| format!("rate: 1 to {RATE_MAX} requests a second"))
+    }
+}
+
+impl Device {
+    /// Whether it may write there if `need` is a write, and else whether it may read there.
+    #[must_use]
+    pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+        let patterns = if need == Need::WriteValues { &self.definition.write } else { &self.definition.read };
+        patterns.iter().any(|pattern| pattern.covers(&self.id, bucket, target))
+    }
+
+    /// Whether `now` still has its key, and all that it could read and write.
+    #[must_use]
+    pub fn is_kept_by(&self, now: &Arc<Definition>) -> bool {
+        let (before, has_all) =
+            (&self.definition, |old: &[Pattern], new: &[Pattern]| old.iter().all(|it| new.contains(it)));
+        Arc::ptr_eq(before, now)
+            || (before.keys.get(self.key).is_some_and(|key| now.keys.contains(key))
+                && has_all(&before.read, &now.read)
+                && has_all(&before.write, &now.write))
+    }
+
+    /// What it may read and write, for a refusal.
+    #[must_use]
+    pub fn in_words(&self) -> String {
+        let list = |patterns: &[Pattern]| match patterns {
+            [] => "nothing".to_owned(),
+            all => all.iter().map(|pattern| format!("`{}`", pattern.area(&self.id))).collect::<Vec<_>>().join(", "),
+        };
+        format!("this device may read {} and write {}", list(&self.definition.read), list(&self.definition.write))
+    }
+}
+
+/// The pace of one device, by the generic cell rate algorithm: the time until which its requests so far are paid for.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Pace {
+    paid_until_us: u64,
+}
+
+impl Pace {
+    /// Counts a request if the device is within its rate. A refused one costs nothing.
+    pub fn admit(&mut self, rate: u32, now_us: u64) -> bool {
+        let is_within = self.paid_until_us < now_us + BURST_US;
+        if is_within {
+            self.charge(1, rate, now_us);
+        }
+        is_within
+    }
+
+    /// Counts work that is done already, such as the operations of a batch.
+    pub fn charge(&mut self, requests: u64, rate: u32, now_us: u64) {
+        self.paid_until_us = self.paid_until_us.max(now_us) + requests * 1_000_000 / u64::from(rate.max(1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Pace, Pattern, Target, check_id};
+
+    /// All texts of up to `length` of these signs.
+    fn texts(signs: &str, length: usize) -> Vec<String> {
+        let longer = |texts: &Vec<String>| {
+            Some(texts.iter().flat_map(|text| signs.chars().map(move |sign| format!("{text}{sign}"))).collect())
+        };
+        std::iter::successors(Some(vec![String::new()]), longer).take(length + 1).flatten().collect()
+    }
+
+    #[test]
+    fn two_ids_never_reach_the_same_key_through_patterns_that_may_stand_together() {
+        let patterns = texts("a/", 2)
+            .into_iter()
+            .flat_map(|head| texts("a/", 2).into_iter().map(move |tail| format!("b/{head}{{id}}{tail}")));
+        let patterns: Vec<Pattern> = patterns.filter_map(|text| Pattern::parse(&text).ok()).collect();
+        let ids: Vec<String> = texts("ab/", 2).into_iter().filter(|id| check_id(id).is_ok()).collect();
+        let mut reached = 0;
+        for key in texts("ab/", 6) {
+            let all = patterns.iter().flat_map(|pattern| ids.iter().map(move |id| (pattern, id)));
+            let owners: Vec<_> =
+                all.filter(|(pattern, id)| pattern.covers(id, "b", Target::Key(key.as_bytes()))).collect();
+            reached += owners.len();
+            for ((one, its), (other, others)) in
+                owners.iter().flat_map(|one| owners.iter().map(move |other| (one, other)))
+            {
+                assert!(
+                    its == others || one.could_enter(other) || other.could_enter(one),
+                    "{key}: {its} by {one}, {others} by {other}"
+                );
+            }
+        }
+        assert!(reached > 1000);
+    }
+
+    #[test]
+    fn a_pattern_that_ends_in_the_id_is_one_key_and_opens_no_list() {
+        let pattern = Pattern::parse("online/{id}").unwrap();
+        let covers = |target| pattern.covers("m1", "online", target);
+        assert_eq!(
+            [Target::Key(b"m1"), Target::Key(b"m10"), Target::Key(b"m1/x"), Target::Prefix(b"m1")].map(covers),
+            [true, false, false, false]
+        );
+        for text in ["online/{id}", "a/b/{id}/c", "firmware", "firmware/stable/"] {
+            assert_eq!(Pattern::parse(text).unwrap().to_string(), text);
+        }
+        for text in ["{id}/", "a{id}/", "a/{id}-", "a/{id}/{id}/", "a/{ID}/", ""] {
+            assert!(Pattern::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_device_gets_its_burst_and_then_its_rate() {
+        let mut pace = Pace::default();
+        let mut admitted = |second: u64| (0..10_000).filter(|n| pace.admit(100, second * 1_000_000 + n * 100)).count();
+        assert_eq!([admitted(1), admitted(2), admitted(3), admitted(100)], [600, 100, 100, 600]);
+    }
+}

@@ -1,0 +1,269 @@
+//! The fleets in the control state: their public keys and patterns, and the ids that are blocked. Nothing else is kept of a device.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::difference::private;
+use super::rejection::Reason;
+use super::{Applied, Refused, State};
+use crate::access::fleet::{self, Definition, Device, Pattern};
+use crate::kv::key::check_bucket_name;
+use ringfort_base::shared::Shared;
+
+pub const FLEETS_MAX: usize = 100;
+/// In all fleets together: at most 25 MiB of the control state, and a tenth of that with usual ids.
+pub const BLOCKED_MAX: usize = 200_000;
+/// In one command.
+pub const IDS_AT_ONCE: usize = 1000;
+
+pub type Fleets = BTreeMap<String, Fleet>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fleet {
+    pub definition: Shared<Definition>,
+    pub blocked: Shared<BTreeSet<String>>,
+}
+
+/// Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FleetCommand {
+    /// Blocked ids stay blocked.
+    Put {
+        name: String,
+        definition: Definition,
+    },
+    Remove {
+        name: String,
+    },
+    Block {
+        name: String,
+        ids: Vec<String>,
+    },
+    Unblock {
+        name: String,
+        ids: Vec<String>,
+    },
+}
+
+/// Why a token with a valid signature opens nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lapse {
+    Blocked,
+    Expired,
+    TooEarly,
+    /// Its fleet, its key or one of its patterns is gone.
+    Changed,
+}
+
+impl FleetCommand {
+    pub(super) fn in_words(&self) -> String {
+        let devices = |ids: &[String]| match ids {
+            [one] => format!("device {}", private(one)),
+            several => format!("{} devices", several.len()),
+        };
+        match self {
+            Self::Put { name, definition } => {
+                let fields: Vec<_> =
+                    fields(definition).into_iter().map(|(field, value)| format!("{field} {value}")).collect();
+                format!("sets fleet `{name}`: {}", fields.join("; "))
+            }
+            Self::Remove { name } => format!("removes fleet `{name}`"),
+            Self::Block { name, ids } => format!("blocks {} of fleet `{name}`", devices(ids)),
+            Self::Unblock { name, ids } => format!("unblocks {} of fleet `{name}`", devices(ids)),
+        }
+    }
+}
+
+/// A definition for the audit.
+pub(super) fn fields(it: &Definition) -> Vec<(&'static str, String)> {
+    let list = |patterns: &[Pattern]| private(&patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
+    let keys: Vec<String> = it.keys.iter().map(fleet::PublicKey::fingerprint).collect();
+    vec![
+        ("keys", format!("[{}]", keys.join(", "))),
+        ("read", list(&it.read)),
+        ("write", list(&it.write)),
+        ("rate", it.rate.to_string()),
+    ]
+}
+
+impl State {
+    /// # Errors
+    /// There is no such fleet.
+    pub fn fleet(&self, name: &str) -> Result<&Fleet, Refused> {
+        self.sections
+            .fleets
+            .get(name)
+            .ok_or_else(|| Reason::NotFound.because(format!("there is no fleet `{}`", name.escape_debug())))
+    }
+
+    /// # Errors
+    /// Why the device is shut out now.
+    pub fn check_device(&self, device: &Device, now_ms: u64) -> Result<(), Lapse> {
+        let fleet = self.sections.fleets.get(&device.fleet).filter(|fleet| device.is_kept_by(fleet.definition.arc()));
+        match fleet {
+            None => Err(Lapse::Changed),
+            Some(fleet) if fleet.blocked.contains(&device.id) => Err(Lapse::Blocked),
+            Some(_) if device.expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms) => Err(Lapse::Expired),
+            Some(_) if now_ms < device.not_before_ms => Err(Lapse::TooEarly),
+            Some(_) => Ok(()),
+        }
+    }
+
+    #[must_use]
+    pub fn blocked_devices(&self) -> usize {
+        self.sections.fleets.values().map(|fleet| fleet.blocked.len()).sum()
+    }
+
+    pub(super) fn apply_to_fleets(&mut self, command: FleetCommand) -> Result<Applied, Refused> {
+        match command {
+            FleetCommand::Put { name, definition } => self.put_fleet(name, definition),
+            FleetCommand::Remove { name } => {
+                self.fleet(&name)?;
+                self.sections.fleets.remove(&name);
+                Ok(Applied::Removed)
+            }
+            FleetCommand::Block { name, ids } => self.block(&name, ids, true),
+            FleetCommand::Unblock { name, ids } => self.block(&name, ids, false),
+        }
+    }
+
+    fn put_fleet(&mut self, name: String, definition: Definition) -> Result<Applied, Refused> {
+        let rule = "a fleet's name has 1 to 63 small letters, digits and `. _ -`, and begins with a letter or digit";
+        check_bucket_name(&name).map_err(|_other| Reason::Invalid.because(rule))?;
+        definition.check().map_err(|why| Reason::Invalid.because(why))?;
+        let others = self
+            .sections
+            .fleets
+            .iter()
+            .filter(|(other, _)| **other != name)
+            .flat_map(|(_, other)| other.definition.patterns());
+        for other in others.chain(definition.patterns()) {
+            let pairs = definition.patterns().flat_map(|own| [(own, other), (other, own)]);
+            if let Some((outer, inner)) = pairs.into_iter().find(|(outer, inner)| outer.could_enter(inner)) {
+                return Err(Reason::Invalid.because(format!(
+                    "a device of `{outer}` could reach `{inner}` by its id; give each a prefix of its own"
+                )));
+            }
+        }
+        let (blocked, applied) = match self.sections.fleets.get(&name) {
+            Some(known) if *known.definition == definition => return Ok(Applied::Unchanged),
+            Some(known) => (known.blocked.clone(), Applied::Changed),
+            None if self.sections.fleets.len() >= FLEETS_MAX => {
+                return Err(Reason::Full.because(format!("a cluster has at most {FLEETS_MAX} fleets")));
+            }
+            None => (Shared::default(), Applied::Made),
+        };
+        self.sections.fleets.insert(name, Fleet { definition: definition.into(), blocked });
+        Ok(applied)
+    }
+
+    fn block(&mut self, name: &str, ids: Vec<String>, is_blocked: bool) -> Result<Applied, Refused> {
+        if ids.len() > IDS_AT_ONCE {
+            return Err(Reason::Invalid.because(format!("ids: at most {IDS_AT_ONCE} at once")));
+        }
+        ids.iter().try_for_each(|id| fleet::check_id(id)).map_err(|why| Reason::Invalid.because(why))?;
+        let known = &self.fleet(name)?.blocked;
+        let changes: BTreeSet<String> = ids.into_iter().filter(|id| known.contains(id) != is_blocked).collect();
+        if changes.is_empty() {
+            return Ok(Applied::Unchanged);
+        }
+        if is_blocked && self.blocked_devices() + changes.len() > BLOCKED_MAX {
+            return Err(Reason::Full
+                .because(format!("a cluster blocks at most {BLOCKED_MAX} devices; replace the fleet's key instead")));
+        }
+        if let Some(Fleet { blocked, .. }) = self.sections.fleets.get_mut(name) {
+            if is_blocked { blocked.extend(changes) } else { blocked.retain(|id| !changes.contains(id)) }
+        }
+        Ok(Applied::Changed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FleetCommand, Lapse};
+    use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
+    use crate::control::format::Level;
+    use crate::control::{Applied, Command, Refused, State};
+    use ringfort_base::codec;
+
+    fn put(name: &str, keys: &[u8], read: &[&str]) -> Command {
+        let keys = keys.iter().map(|byte| PublicKey::Ed25519(vec![*byte])).collect();
+        let read = read.iter().map(|text| Pattern::parse(text).unwrap()).collect();
+        Command::Fleet(FleetCommand::Put {
+            name: name.to_owned(),
+            definition: Definition { keys, read, write: Vec::new(), rate: 9 },
+        })
+    }
+
+    fn block() -> Command {
+        Command::Fleet(FleetCommand::Block { name: "f".to_owned(), ids: vec!["x".to_owned()] })
+    }
+
+    fn with_fleet() -> State {
+        let mut state = State::default();
+        assert!(matches!(state.apply(put("f", &[1], &["b/{id}/"])), Err(Refused::Level(_))));
+        state.sections.format = Level::ONE.format();
+        assert_eq!(state.apply(put("f", &[1], &["b/{id}/"])), Ok(Applied::Made));
+        state
+    }
+
+    #[test]
+    fn a_device_stays_in_until_it_loses_something() {
+        let state = with_fleet();
+        let definition = state.fleet("f").unwrap().definition.arc().clone();
+        let device = Device {
+            fleet: "f".to_owned(),
+            id: "x".to_owned(),
+            expires_ms: Some(9),
+            not_before_ms: 2,
+            key: 0,
+            definition,
+        };
+        assert_eq!(
+            [1, 2, 9].map(|ms| state.check_device(&device, ms)),
+            [Err(Lapse::TooEarly), Ok(()), Err(Lapse::Expired)]
+        );
+        for (commands, expected) in [
+            (vec![put("f", &[2, 1], &["c/", "b/{id}/"])], Ok(())),
+            (vec![put("f", &[2], &["b/{id}/"])], Err(Lapse::Changed)),
+            (vec![put("f", &[1], &["c/"])], Err(Lapse::Changed)),
+            (vec![block(), put("f", &[1, 2], &["b/{id}/"])], Err(Lapse::Blocked)),
+            (vec![Command::Fleet(FleetCommand::Remove { name: "f".to_owned() })], Err(Lapse::Changed)),
+        ] {
+            let mut state = state.clone();
+            for command in commands {
+                state.apply(command).unwrap();
+            }
+            assert_eq!(state.check_device(&device, 5), expected);
+        }
+    }
+
+    #[test]
+    fn a_pattern_that_an_id_could_enter_is_refused_in_any_fleet() {
+        let mut state = with_fleet();
+        for wrong in [
+            put("g", &[1], &["b/site/{id}/"]),
+            put("g", &[1], &["b/shared/"]),
+            put("g", &[1], &["c/a{id}", "c/ab{id}"]),
+        ] {
+            assert!(state.apply(wrong).unwrap_err().to_string().contains("could reach"));
+        }
+        assert_eq!(state, with_fleet());
+        assert_eq!(state.apply(put("g", &[1], &["b", "b/{id}"])), Ok(Applied::Made));
+    }
+
+    #[test]
+    fn golden_bytes_of_fleets() {
+        let mut state = with_fleet();
+        state.apply(block()).unwrap();
+        let bytes = postcard::to_stdvec(&state).unwrap();
+        assert!(codec::hex(&bytes).ends_with("0b13010166010001010101620001012f0009010178"), "{}", codec::hex(&bytes));
+        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+        let hex = |command| codec::hex(&postcard::to_stdvec(&command).unwrap());
+        assert_eq!(
+            [hex(put("f", &[1], &["b/{id}/"])), hex(block())],
+            ["1f000166010001010101620001012f0009", "1f020166010178"]
+        );
+    }
+}

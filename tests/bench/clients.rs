@@ -1,0 +1,105 @@
+//! One connection to each kind of server. A call returns `None` unless the server confirms it.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use http_body_util::{BodyExt, Full};
+use hyper::body::Bytes;
+use hyper::client::conn::http1;
+use hyper::{Method, Request, header};
+use hyper_util::rt::TokioIo;
+use rustls::client::Resumption;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+pub const VALUE_BYTES: usize = 1024;
+
+/// P-256, for `127.0.0.1`.
+pub struct Certificate {
+    made: rcgen::CertifiedKey<rcgen::KeyPair>,
+    connector: TlsConnector,
+}
+
+impl Certificate {
+    pub fn new() -> Self {
+        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(made.cert.der().clone()).unwrap();
+        let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        config.resumption = Resumption::disabled();
+        Self { made, connector: Arc::new(config).into() }
+    }
+
+    pub fn write(&self, dir: &Path) -> (PathBuf, PathBuf) {
+        let (certificate, key) = (dir.join("certificate.pem"), dir.join("key.pem"));
+        fs::write(&certificate, self.made.cert.pem()).unwrap();
+        fs::write(&key, self.made.signing_key.serialize_pem()).unwrap();
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
+        (certificate, key)
+    }
+}
+
+async fn connect(port: u16) -> Option<TcpStream> {
+    let stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+    stream.set_nodelay(true).ok().map(|()| stream)
+}
+
+pub struct Http {
+    sender: http1::SendRequest<Full<Bytes>>,
+    bearer: header::HeaderValue,
+}
+
+impl Http {
+    /// With `tls`, it makes a full handshake.
+    pub async fn open(port: u16, token: &str, tls: Option<&Certificate>) -> Option<Self> {
+        let stream = connect(port).await?;
+        match tls {
+            Some(tls) => {
+                Self::over(tls.connector.connect("127.0.0.1".try_into().unwrap(), stream).await.ok()?, token).await
+            }
+            None => Self::over(stream, token).await,
+        }
+    }
+
+    async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, token: &str) -> Option<Self> {
+        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
+        tokio::spawn(connection);
+        Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap() })
+    }
+
+    pub async fn send(&mut self, method: Method, path: &str, body: Bytes) -> Option<Bytes> {
+        let request = Request::builder().method(method).uri(path).header(header::HOST, "127.0.0.1");
+        let request = request.header(header::AUTHORIZATION, self.bearer.clone()).body(Full::new(body)).unwrap();
+        self.sender.ready().await.ok()?;
+        let answer = self.sender.send_request(request).await.ok().filter(|answer| answer.status() == 200)?;
+        Some(answer.into_body().collect().await.ok()?.to_bytes())
+    }
+
+    pub async fn read(&mut self, path: &str) -> Option<()> {
+        (self.send(Method::GET, path, Bytes::new()).await?.len() == VALUE_BYTES).then_some(())
+    }
+}
+
+pub struct Redis(BufReader<TcpStream>);
+
+impl Redis {
+    pub async fn open(port: u16) -> Option<Self> {
+        Some(Self(BufReader::new(connect(port).await?)))
+    }
+
+    /// `SET` and `WAIT` in one packet.
+    pub async fn set(&mut self, key: &str, value: &[u8], replicas: u8) -> Option<()> {
+        let set = format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n", key.len(), value.len());
+        let wait = format!("\r\n*3\r\n$4\r\nWAIT\r\n$1\r\n{replicas}\r\n$4\r\n5000\r\n");
+        self.0.write_all(&[set.as_bytes(), value, wait.as_bytes()].concat()).await.ok()?;
+        let mut answers = String::new();
+        for _ in 0..2 {
+            self.0.read_line(&mut answers).await.ok()?;
+        }
+        (answers.strip_prefix("+OK\r\n:")?.trim().parse::<u8>().ok()? >= replicas).then_some(())
+    }
+}

@@ -1,0 +1,79 @@
+//! The servers that Ringfort is compared with. etcd and Redis confirm a write when two of three disks have it.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use ringfort_bench::Channel;
+use tokio::net::TcpStream;
+
+use crate::clients::{Certificate, Redis, VALUE_BYTES};
+use crate::process::{Processes, free_ports};
+
+pub struct Peer {
+    pub processes: Processes,
+    pub ports: Vec<u16>,
+}
+
+pub async fn etcd() -> Peer {
+    let (mut processes, mut ports) = (Processes::new(), free_ports(6));
+    let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
+    let all = [0, 1, 2].map(|at| format!("e{at}={}", url(3 + at))).join(",");
+    for at in 0..3 {
+        let (client, peer) = (url(at), url(3 + at));
+        let line = format!(
+            "--name e{at} --data-dir e{at} --initial-cluster {all} --listen-client-urls {client} --advertise-client-urls {client} \
+             --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --logger zap --log-level error --quota-backend-bytes 8000000000"
+        );
+        processes.spawn(processes.command("etcd", &line));
+    }
+    ports.truncate(3);
+    for port in &ports {
+        processes.until("etcd", async || Channel::open(*port).await?.put("ready", b"").await).await;
+    }
+    Peer { processes, ports }
+}
+
+/// Its one port is that of the primary.
+pub async fn redis() -> Peer {
+    let (mut processes, mut ports) = (Processes::new(), free_ports(3));
+    for port in &ports {
+        let role = if *port == ports[0] { String::new() } else { format!("--replicaof 127.0.0.1 {}", ports[0]) };
+        fs::create_dir(processes.dir().join(port.to_string())).unwrap();
+        let line = format!(
+            "--bind 127.0.0.1 --port {port} --dir {port} --appendonly yes --appendfsync always --repl-diskless-sync-delay 0 {role}"
+        );
+        let mut command = processes.command("redis-server", &line);
+        command.args(["--save", ""]);
+        processes.spawn(command);
+    }
+    ports.truncate(1);
+    processes.until("Redis", async || Redis::open(ports[0]).await?.set("ready", b"", 2).await).await;
+    Peer { processes, ports }
+}
+
+/// Serves one file, `/value`, with a worker for each core.
+pub async fn nginx(tls: Option<&Certificate>) -> Peer {
+    let (mut processes, ports) = (Processes::new(), free_ports(1));
+    let dir = processes.dir().to_owned();
+    // Its workers are not root.
+    fs::set_permissions(&dir, Permissions::from_mode(0o711)).unwrap();
+    fs::write(dir.join("value"), [b'x'; VALUE_BYTES]).unwrap();
+    let secure = tls.map(|tls| tls.write(&dir)).map_or_else(String::new, |(certificate, key)| {
+        format!(
+            "ssl; ssl_protocols TLSv1.3; ssl_certificate {}; ssl_certificate_key {}",
+            certificate.display(),
+            key.display()
+        )
+    });
+    let (port, dir) = (ports[0], dir.display());
+    let configuration = format!(
+        "daemon off; worker_processes auto; error_log stderr; pid nginx.pid; events {{ worker_connections 19000; }}
+         http {{ access_log off; keepalive_requests 1000000000; keepalive_timeout 600; open_file_cache max=16;
+           client_body_temp_path b; proxy_temp_path p; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
+           server {{ listen 127.0.0.1:{port} {secure}; root {dir}; }} }}"
+    );
+    fs::write(processes.dir().join("nginx.conf"), configuration).unwrap();
+    processes.spawn(processes.command("nginx", &format!("-p {dir} -c nginx.conf")));
+    processes.until("nginx", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+    Peer { processes, ports }
+}

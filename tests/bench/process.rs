@@ -1,0 +1,107 @@
+//! The processes of a server, and what they cost.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+/// `/proc` counts processor time in these on every Linux.
+const TICKS_A_SECOND: f64 = 100.0;
+
+/// Dropping it stops the processes and removes their files.
+pub struct Processes {
+    children: Vec<Child>,
+    dir: TempDir,
+}
+
+impl Processes {
+    pub fn new() -> Self {
+        Self { children: Vec::new(), dir: tempfile::tempdir().unwrap() }
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// `line` has no quoting.
+    pub fn command(&self, program: impl AsRef<Path>, line: &str) -> Command {
+        let mut command = Command::new(program.as_ref());
+        command.args(line.split_whitespace()).current_dir(self.dir());
+        command
+    }
+
+    pub fn spawn(&mut self, mut command: Command) {
+        let log = File::options().create(true).append(true).open(self.dir().join("log")).unwrap();
+        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn();
+        self.children.push(child.unwrap_or_else(|error| panic!("{command:?}: {error}")));
+    }
+
+    /// A supervisor and nginx have workers.
+    fn with_workers(&self) -> Vec<String> {
+        let family = |child: &Child| {
+            let threads = fs::read_dir(format!("/proc/{}/task", child.id())).unwrap().flatten();
+            let workers: String =
+                threads.map(|it| fs::read_to_string(it.path().join("children")).unwrap_or_default()).collect();
+            format!("{} {workers}", child.id())
+        };
+        self.children.iter().map(family).collect::<String>().split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Of all processes so far, in the kernel too.
+    pub fn processor_us(&self) -> f64 {
+        let ticks = |pid: &String| {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+            // Fields 14 and 15; the name, which may have blanks, is the second.
+            stat.rsplit_once(')')
+                .unwrap()
+                .1
+                .split_whitespace()
+                .skip(11)
+                .take(2)
+                .map(|it| it.parse::<f64>().unwrap())
+                .sum::<f64>()
+        };
+        self.with_workers().iter().map(ticks).sum::<f64>() / TICKS_A_SECOND * 1e6
+    }
+
+    /// Resident, without the pages of the program and without the kernel's sockets.
+    pub fn memory_kib(&self) -> f64 {
+        let kib = |pid: &String| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap()
+        };
+        self.with_workers().iter().map(kib).sum()
+    }
+
+    pub async fn until<T>(&self, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+        let began = Instant::now();
+        loop {
+            if let Some(found) = look().await {
+                return found;
+            }
+            assert!(
+                began.elapsed().as_secs() < 90,
+                "no {what}: {}",
+                fs::read_to_string(self.dir().join("log")).unwrap()
+            );
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        for child in &mut self.children {
+            drop((kill_process(Pid::from_child(child), Signal::TERM), child.wait()));
+        }
+    }
+}
+
+pub fn free_ports(count: usize) -> Vec<u16> {
+    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
+    listeners.iter().map(|listener| listener.local_addr().unwrap().port()).collect()
+}
