@@ -100,6 +100,9 @@ pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
 pub const CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
 /// How old an answer may be.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
+/// How long a value with a TTL still lives. An expiry is no event of the watch, so a cache needs this. It is a duration
+/// because the reader's clock may differ.
+const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
 /// The strong fields that the answer to a read lacks.
 const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavailable-fields");
 /// Names an operation over retries.
@@ -176,6 +179,9 @@ pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Proble
     headers.insert(CONTEXT, header_value(&value.context));
     if first.is_some() {
         headers.insert(header::ETAG, etag);
+    }
+    if let Some(ends_ms) = value.object.live(value.now_ms).filter_map(|sibling| sibling.expires_ms).min() {
+        headers.insert(EXPIRES_IN_MS, ends_ms.saturating_sub(value.now_ms).into());
     }
     if !value.unavailable.is_empty() {
         headers.insert(UNAVAILABLE_FIELDS, header_value(&value.unavailable.join(", ")));
@@ -434,7 +440,8 @@ fn describe_read() -> Described {
     let responses = vec![
         (
             200,
-            "The value. `Ringfort-Unavailable-Fields` names the strong fields of a record that it lacks",
+            "The value. `Ringfort-Expires-In-Ms` says when its TTL ends. `Ringfort-Unavailable-Fields` names the strong fields \
+             of a record that it lacks",
             Content::Stored,
         ),
         (300, "Several concurrent values; `sibling` picks one", Content::Json("Siblings")),

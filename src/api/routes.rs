@@ -130,7 +130,7 @@ mod tests {
             let path = route.path.replace("{*", "{");
             let operation = &document["paths"][&path][route.method.to_ascii_lowercase()];
             let responses = operation["responses"].as_object().unwrap();
-            assert!(responses.keys().any(|status| status.starts_with('2')), "{name} never succeeds");
+            assert!(responses.keys().any(|status| status.starts_with('2') || status == "307"), "{name} never succeeds");
             for (status, response) in responses {
                 assert!(!response["description"].as_str().unwrap().is_empty(), "{name} {status}");
                 let bare = ["204", "304", "307"].contains(&status.as_str());

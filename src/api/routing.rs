@@ -1,7 +1,7 @@
 //! `/v1/routes`, the routing table, and `/d/`, where devices use it.
 
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderName, StatusCode, Uri, header};
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, routing};
 use ringfort_proto::access::fleet;
@@ -29,6 +29,7 @@ use ringfort_proto::kv::key::Key;
 const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
 /// The table is also the document `routes`, with the same scopes.
 const AS_DOCUMENT: &str = "/v1/documents/routes";
+const DEVICE_PATH: &str = "/d/{*path}";
 const ONE_VERSION: &str = "/v1/routes/versions/{number}";
 
 pub(crate) static ROUTES: Routes = Routes {
@@ -36,7 +37,7 @@ pub(crate) static ROUTES: Routes = Routes {
         Endpoint::new(
             Route::new(
                 "GET",
-                "/d/{*path}",
+                DEVICE_PATH,
                 Need::ReadValues,
                 "Follow the routing table: a redirect, or a value",
                 || routing::get(follow),
@@ -45,6 +46,20 @@ pub(crate) static ROUTES: Routes = Routes {
             .touching(Touches::Each),
             describe_follow,
         ),
+        Endpoint::new(
+            Route::new("POST", DEVICE_PATH, Need::WriteValues, "Follow the routing table to a server", || {
+                routing::post(follow)
+            })
+            .touching(Touches::Each),
+            describe_redirect,
+        )
+        .without_body(),
+        Endpoint::new(
+            Route::new("PUT", DEVICE_PATH, Need::WriteValues, "The same as POST", || routing::put(follow))
+                .touching(Touches::Each),
+            describe_redirect,
+        )
+        .without_body(),
         Endpoint::new(
             Route::new("GET", "/v1/routes", Need::ReadRoutes, "The routing table", || routing::get(documents::read)),
             documents::describe_read,
@@ -118,6 +133,7 @@ RouteTrial = { path: text, version: positive | null, rule: { number: positive, p
 async fn follow(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
+    method: Method,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
@@ -132,6 +148,10 @@ async fn follow(
                     .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
                 Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)]).into_response())
             }
+            Target::Value { .. } if !method.is_safe() => Err(Problem::unprocessable(
+                "unsuitable",
+                "this path leads to a bucket, which a route only reads; write to it below /v1/kv",
+            )),
             Target::Value { bucket, key } if !caller.reaches(Need::ReadValues, &bucket, fleet::Target::Key(&key)) => {
                 Err(caller.out_of_reach("this path leads outside").into())
             }
@@ -200,6 +220,15 @@ fn describe_follow() -> Described {
         (400, "The path is not one", Content::Problem),
         (404, "No rule fits, or there is no such bucket or value", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
+    ])
+}
+
+fn describe_redirect() -> Described {
+    describe::plain(vec![
+        (307, "Send the same request to `Location`. The body is not read", Content::Nothing),
+        (400, "The path is not one", Content::Problem),
+        (404, "No rule fits", Content::Problem),
+        (422, "The rule leads to a bucket", Content::Problem),
     ])
 }
 

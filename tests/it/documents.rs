@@ -173,6 +173,24 @@ async fn a_table_of_3000_rules_holds_on_all_nodes_and_a_bad_one_changes_nothing(
 }
 
 #[tokio::test]
+async fn a_report_is_redirected_to_a_server_and_never_written_to_a_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let rules = json!([{ "path": "/m/*", "to": "http://gate.example" }, { "path": "/s/*", "to": "bucket:b" }]);
+    put(&node.owner(), "/v1/buckets/b", "{}").await;
+    put(&node.owner(), "/v1/routes", json!({ "rules": rules }).to_string()).await;
+    let (meter, reader) =
+        (node.client("meter", &["device:write"]).await, node.client("reader", &["device:read"]).await);
+    for method in ["POST", "PUT"] {
+        let moved = call(&meter, method, "/d/m/7", &[], "x".repeat(20_000)).await;
+        assert_eq!((moved.status, moved.header("location")), (307, Some("http://gate.example/m/7")));
+        assert_eq!(call(&meter, method, "/d/s/7", &[], "1").await.problem(), (422, "unsuitable".to_owned()));
+        assert_eq!(call(&reader, method, "/d/m/7", &[], "1").await.status, 403);
+    }
+    assert_eq!(get(&reader, "/d/s/7").await.status, 404);
+}
+
+#[tokio::test]
 async fn scopes_and_limited_tokens_hold_under_every_path() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
