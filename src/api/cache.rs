@@ -185,7 +185,11 @@ fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Describe
         (404, "There is no such bucket", Content::Problem),
         (409, "An update is not finished", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
-        (422, "A parameter is out of range, or the ticket is not for this result", Content::Problem),
+        (
+            422,
+            "A parameter is out of range, the bucket cannot keep results, or the ticket is not for this result",
+            Content::Problem,
+        ),
     ];
     Described { parameters, body: None, responses: [&refusals, responses].concat() }
 }

@@ -20,7 +20,7 @@ pub enum TokenCommand {
     Create {
         /// Its name for people
         name: String,
-        /// What it opens: device:read, device:write, data:read, data, operate, support, admin
+        /// What it opens: device:read, device:write, data:read, data, routes, operate, support, admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
         /// The data that it reaches, such as `readings`, or `readings/site-7/` for the keys that begin with `site-7/`; may be

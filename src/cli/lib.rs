@@ -275,7 +275,7 @@ pub enum Command {
     /// Index fields of values, so that `kv find` finds their keys
     #[command(subcommand)]
     Index(indexes::IndexCommand),
-    /// Import a CSV or NDJSON file
+    /// Import a CSV, NDJSON or .xlsx file
     Import(transfer::ImportArguments),
     /// Import a file or URL by a schedule
     #[command(subcommand)]

@@ -248,8 +248,8 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
             let definition = shown.json().await?;
             if definition.get("kind").and_then(Value::as_str) != Some("lww") {
                 let message = format!(
-                    "bucket {bucket} keeps concurrent writes side by side, and those of a load run would pile up; nothing \
-                     was changed. Name another with --bucket; a new one is made as lww"
+                    "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
+                     --bucket; a missing one is created"
                 );
                 return Err(Failure::new(Exit::Usage, message));
             }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 use ringfort_proto::access::fleet::Target;
+use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::Notify;
 
 use crate::access::Caller;
@@ -97,6 +98,11 @@ impl Cache {
         }
         if !sources.iter().all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key))) {
             return Err(caller.out_of_reach("a source of this result is outside"));
+        }
+        let kind = self.control.view_with(&bucket).await?.named(&bucket)?.definition.kind;
+        if matches!(kind, Kind::Map | Kind::Register) {
+            let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
+            return Err(NodeError::Unsuitable(why));
         }
         let place = self.place(&bucket, &id).await?;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;

@@ -148,3 +148,13 @@ async fn tickets_limits_and_tokens_hold_on_a_lone_node() {
         assert_eq!(get(&owner, &format!("/v1/cache/quotes/q?{query}")).await.status, status, "{query}");
     }
 }
+
+#[tokio::test]
+async fn a_bucket_that_cannot_keep_a_result_gives_no_ticket() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    for kind in ["map", "register"] {
+        call(&node.owner(), "PUT", &format!("/v1/buckets/{kind}"), &[], json!({ "kind": kind }).to_string()).await;
+        assert_eq!(get(&node.owner(), &format!("/v1/cache/{kind}/x")).await.problem(), (422, "unsuitable".to_owned()));
+    }
+}

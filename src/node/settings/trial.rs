@@ -73,7 +73,8 @@ async fn run(node: &Node, settings: &Settings, group: &str) -> Result<String, St
             let dir = worker::block("trying a setting", read).await.map_err(|error| error.to_string())?;
             let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
             let files = dir.map_or_else(|| "no files".to_owned(), |dir| format!("files in {}", dir.display()));
-            Ok(format!("jobs may call this machine and {}, and may import {files}", listed(&settings.may_call)))
+            let others = if settings.may_call.is_empty() { "no other".to_owned() } else { listed(&settings.may_call) };
+            Ok(format!("jobs may call this machine and {others}, and may import {files}"))
         }
     }
 }
