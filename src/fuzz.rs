@@ -2,8 +2,21 @@
 //! replay of their seeds in `tests/it/corpus.rs`. Each panics where something does not hold.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use ringfort_http::simple;
+use ringfort_node::fleets::keys;
+use ringfort_node::watch::subscription::EventId;
+use ringfort_proto::access::fleet::Pattern;
+use ringfort_proto::documents::routes::Table;
+use ringfort_proto::kv::index;
 use ringfort_proto::kv::map::{self, patch::Patch};
 use ringfort_proto::kv::pointer;
+use ringfort_proto::log::change::Change;
+use ringfort_proto::log::entry;
+use ringfort_proto::presence;
+use ringfort_proto::site::exchange::{Call, Frame};
+use ringfort_proto::site::invite;
+use ringfort_proto::tasks::program::Life;
+use ringfort_proto::tasks::schedule::Schedule;
 
 use ringfort_api::{admin, batch, bucket, kv};
 use ringfort_base::checksum::HmacKey;
@@ -37,20 +50,24 @@ use ringfort_store::partition::record as object_record;
 pub type Target = fn(&[u8]);
 
 /// All of them by name: the name of the fuzzer and of its directory of seeds.
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: [(&str, Target); 17] = [
     ("codecs", codecs),
     ("config", config),
     ("control", control),
     ("control_command", control_command),
     ("documents", documents),
+    ("fleets", fleets),
     ("frame", frame),
     ("framing", framing),
     ("import_csv", import_csv),
     ("import_ndjson", import_ndjson),
     ("journal", journal),
     ("member_message", member_message),
+    ("names", names),
     ("records", records),
     ("request", request),
+    ("routes", routes),
+    ("simple_request", simple_request),
 ];
 
 /// Records, objects and contexts. A body that decodes encodes to something that decodes to the same.
@@ -192,6 +209,52 @@ pub fn records(bytes: &[u8]) {
         let _any = pointer::of_field(&String::from_utf8_lossy(line))
             .map(|path| pointer::find(record.as_deref().unwrap_or_default().as_bytes(), &path));
     }
+}
+
+/// A public key, and a pattern of a fleet, which is written as it was read.
+pub fn fleets(bytes: &[u8]) {
+    for key in keys::read_public(bytes).unwrap_or_default() {
+        assert!(keys::read_public(keys::write_public(&key).as_bytes()).is_ok_and(|read| read == [key]));
+    }
+    if let Ok(pattern) = Pattern::parse(&String::from_utf8_lossy(bytes)) {
+        let _used = (pattern.area("meter-7"), pattern.could_enter(&pattern));
+        assert!(Pattern::parse(&pattern.to_string()).is_ok_and(|read| read == pattern));
+    }
+}
+
+/// Ids, times and schedules that clients send, and the short records of sinks, sites and presence.
+pub fn names(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    if let Ok(life) = Life::parse("life", &text) {
+        assert!(Life::parse("life", &life.to_string()).is_ok_and(|read| read == life));
+    }
+    if let Some(id) = entry::EntryId::parse(&text) {
+        assert_eq!(entry::EntryId::parse(&id.to_string()), Some(id));
+    }
+    if let Ok(schedule) = Schedule::cron(&text, "Europe/Stockholm") {
+        const NOW_MS: u64 = 1_800_000_000_000;
+        assert!(schedule.next(NOW_MS).is_none_or(|tick_ms| tick_ms > NOW_MS));
+    }
+    let _times = (entry::parse_hour(&text), ringfort_proto::documents::parse_time("at", &text));
+    let _ids = (EventId::parse(&text), invite::Code::parse(&text), invite::split_line(&text));
+    let _positions = (index::Type::Number.value(&text), index::Type::Text.value(&text), index::key_of(bytes));
+    let _records = (Change::decode(bytes), presence::Row::decode(bytes), Frame::<Call>::decode(bytes));
+}
+
+/// A path in the first line, then a routing table, which is written as it was read.
+pub fn routes(bytes: &[u8]) {
+    let mut parts = bytes.splitn(2, |byte| *byte == b'\n');
+    let (path, table) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let Ok(table) = Table::parse(table) else { return };
+    assert_eq!(Table::parse(table.text().as_bytes()).map(|read| read.text()), Ok(table.text()));
+    let _target = table.find(path).map(|(_, rule)| rule.target(path));
+}
+
+/// What comes on a connection: a simple request is taken from its front, and anything else stays for the HTTP library.
+pub fn simple_request(bytes: &[u8]) {
+    let mut came = bytes.into();
+    let is_taken = simple::take(&mut came).is_some();
+    assert!(bytes.ends_with(&came) && is_taken == (came.len() < bytes.len()));
 }
 
 /// Frames between nodes, from a stranger and from a peer: the same whether they come at once or one by one, each as it was
