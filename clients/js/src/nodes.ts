@@ -1,0 +1,188 @@
+// Chooses the node for each request, and decides whether a failed request is sent again.
+
+import { Refused, Unavailable, UnknownOutcome, couldApply, isFinal, refusal } from "./errors.js";
+
+/** `safe` is a read or a renewal. `repeat` is a write that takes effect once however often it is sent. `once` is any other. */
+export type Retry = "safe" | "repeat" | "once";
+
+export interface Request {
+  method: string;
+  /** The path with its query. */
+  target: string;
+  retry: Retry;
+  headers?: Record<string, string>;
+  body?: BodyInit;
+  /** Milliseconds for each try. */
+  each?: number;
+}
+
+interface Probe {
+  ms: number;
+  named: string[];
+}
+
+const RANK_EVERY_MS = 30_000;
+const PROBE_MS = 2000;
+// A node remembers an Idempotency-Key for at least 30 s. A later repeat could be a second write.
+const REPEAT_WITHIN_MS = 20_000;
+
+/** Ends early when the signal aborts. */
+export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  return new Promise((resolve) => {
+    const end = (): void => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", end);
+      resolve();
+    };
+    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+    signal?.addEventListener("abort", end);
+  });
+}
+
+/** Aborts its `signal` when the outer one aborts, or when the time of the last `set` is over. */
+export class Deadline {
+  readonly #controller = new AbortController();
+  readonly signal = this.#controller.signal;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(readonly outer?: AbortSignal) {
+    outer?.addEventListener("abort", this.end);
+  }
+
+  set(ms: number | undefined): this {
+    clearTimeout(this.#timer);
+    if (ms !== undefined) this.#timer = setTimeout(this.end, ms);
+    return this;
+  }
+
+  readonly end = (): void => {
+    clearTimeout(this.#timer);
+    this.outer?.removeEventListener("abort", this.end);
+    this.#controller.abort();
+  };
+}
+
+const isLoopback = (url: string): boolean => ["127.0.0.1", "localhost", "[::1]"].includes(new URL(url).hostname);
+
+/** The token goes to each node, so it may not leave this machine unencrypted. */
+function mayFollow(url: string, namedBy: string): boolean {
+  return isLoopback(url) ? isLoopback(namedBy) : url.startsWith("https://");
+}
+
+/** Node says when a connection was refused. A browser does not, so there any failed request may have been sent. */
+function wasNotSent(error: unknown): boolean {
+  const code = (error as { cause?: { code?: string } }).cause?.code;
+  return code === "ECONNREFUSED" || code === "ENOTFOUND";
+}
+
+export class Nodes {
+  /** The best node first. */
+  order: string[];
+  #rankAt = 0;
+
+  constructor(
+    readonly seeds: string[],
+    readonly token: string,
+    readonly timeout: number,
+    readonly discover: boolean,
+  ) {
+    this.order = seeds;
+  }
+
+  best(): string {
+    if (performance.now() >= this.#rankAt) void this.rank();
+    return this.order[0] as string;
+  }
+
+  demote(url: string, others: string[] = []): void {
+    const named = others.map((other) => other.trim()).filter((other) => other && this.discover && mayFollow(other, url));
+    this.order = [...new Set([...named, ...this.order])].filter((one) => one !== url).concat(url);
+  }
+
+  fetch(url: string, init: RequestInit & { headers?: Record<string, string> }): Promise<Response> {
+    return fetch(url, { ...init, headers: { Authorization: `Bearer ${this.token}`, ...init.headers }, cache: "no-store" });
+  }
+
+  /** How fast a node answers, and which nodes it names. The first request pays for the connection. */
+  async #probe(url: string): Promise<Probe | undefined> {
+    const once = async (): Promise<Probe> => {
+      const began = performance.now();
+      const response = await this.fetch(`${url}/v1/nodes`, { signal: AbortSignal.timeout(PROBE_MS) });
+      const { nodes } = (await response.json()) as { nodes: { url: string }[] };
+      const ms = response.headers.has("Ringfort-Nodes") ? PROBE_MS : performance.now() - began;
+      return { ms, named: nodes.map((node) => node.url).filter((other) => this.discover && mayFollow(other, url)) };
+    };
+    return once()
+      .then(once)
+      .catch(() => undefined);
+  }
+
+  /** Puts the fastest nodes first. Among about equal ones the cluster's order counts, which spreads the load. */
+  async rank(): Promise<void> {
+    this.#rankAt = performance.now() + RANK_EVERY_MS;
+    const found = new Map<string, Probe>();
+    const probe = async (url: string): Promise<void> => {
+      const answer = await this.#probe(url);
+      if (answer) found.set(url, answer);
+    };
+    const known = this.order;
+    await Promise.all(known.map(probe));
+    const named = [...new Set([...found.values()].flatMap((one) => one.named))];
+    await Promise.all(named.filter((url) => !known.includes(url)).map(probe));
+    if (found.size === 0) return;
+    const equal = Math.min(...[...found.values()].map((one) => one.ms)) * 1.5 + 5;
+    const cost = (url: string): number => Math.max(found.get(url)?.ms ?? 9 * PROBE_MS, equal);
+    this.order = [...new Set([...named, ...this.seeds, ...found.keys()])].sort((a, b) => cost(a) - cost(b));
+  }
+
+  /** One try. The answer is read to its end, so that a node that stalls in the middle counts as failed. */
+  async #try(url: string, { method, target, headers, body }: Request, ms: number): Promise<Response> {
+    const deadline = new Deadline().set(ms);
+    try {
+      const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
+      const others = response.headers.get("Ringfort-Nodes");
+      if (others !== null) this.demote(url, others.split(","));
+      if (response.status >= 400) throw await refusal(response);
+      const bytes = await response.arrayBuffer();
+      return new Response(bytes.byteLength ? bytes : null, response);
+    } finally {
+      deadline.end();
+    }
+  }
+
+  /** Tries node after node until the timeout. */
+  async send(asked: Request): Promise<Response> {
+    const request = { ...asked, headers: { ...asked.headers } };
+    const what = `${request.method} ${request.target}`;
+    let deadline = performance.now() + this.timeout;
+    let isInDoubt = false;
+    for (let tries = 1; ; tries++) {
+      const [url, began] = [this.best(), performance.now()];
+      try {
+        // A node works on for 0.5 s after a client hangs up.
+        return await this.#try(url, request, Math.max(600, Math.min(request.each ?? 5000, deadline - began)));
+      } catch (cause) {
+        if (cause instanceof Refused && cause.code === "too_many_idempotency_keys" && !isInDoubt) {
+          // A key that is written this often remembers no further write.
+          delete request.headers["Idempotency-Key"];
+          request.retry = "once";
+          continue;
+        }
+        if (cause instanceof Refused && isFinal(cause)) {
+          throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause }) : cause;
+        }
+        this.demote(url);
+        if (request.retry !== "safe" && !isInDoubt && (cause instanceof Refused ? couldApply(cause) : !wasNotSent(cause))) {
+          isInDoubt = true;
+          deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
+        }
+        const pause = tries < this.order.length ? 0 : (0.5 + Math.random() / 2) * Math.min(50 * tries, 1000);
+        if (performance.now() + pause >= deadline) {
+          const message = `${what}: the last try, at ${url}, ended with: ${String(cause)}`;
+          throw new (isInDoubt ? UnknownOutcome : Unavailable)(message, { cause });
+        }
+        await sleep(pause);
+      }
+    }
+  }
+}

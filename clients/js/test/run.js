@@ -1,0 +1,87 @@
+// Starts three nodes, and runs cases.js against them: `node test/run.js node|chromium`. RINGFORT_BINARY names the program.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { createServer as serveHttp } from "node:http";
+import { connect, createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { json } from "node:stream/consumers";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Client } from "../dist/index.js";
+import { run } from "./cases.js";
+
+async function listen(server) {
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+/** Passes connections on to a node, and lets `pass` handle each piece of an answer. */
+function relay(url, pass) {
+  return listen(
+    createServer((client) => {
+      const node = connect(new URL(url).port, "127.0.0.1");
+      let isPreflight = false;
+      client.on("data", (piece) => (isPreflight = piece.toString().startsWith("OPTIONS"))).pipe(node);
+      node.on("data", (piece) => (isPreflight ? client.write(piece) : pass(client, piece)));
+      for (const socket of [client, node]) socket.on("error", () => {});
+    }),
+  );
+}
+
+const directory = mkdtempSync(`${tmpdir()}/ringfort-js-`);
+const children = [];
+const server = serveHttp();
+const base = await listen(server);
+
+function start(program, words, environment = {}) {
+  const child = spawn(program, words, { cwd: directory, env: { ...process.env, ...environment }, stdio: "ignore" });
+  children.push({ child, ended: once(child, "exit") });
+  return child;
+}
+
+async function startCluster() {
+  const words = ["dev", "--nodes", "3", "--port", process.env.PORT ?? "17520"];
+  const dev = start(process.env.RINGFORT_BINARY ?? "ringfort", words, { RINGFORT_CORS_ORIGINS: base });
+  const file = `${directory}/ringfort-dev/dev.json`;
+  while (!existsSync(file)) {
+    if (dev.exitCode !== null) throw new Error(`ringfort dev ended with ${dev.exitCode}`);
+    await sleep(50);
+  }
+  const { endpoints: urls, admin_token: token, nodes } = JSON.parse(readFileSync(file, "utf8"));
+  const db = new Client({ url: urls[0], token, discover: false });
+  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
+  const rows = [...Array(1100).keys()].map((n) => `{"id":"${String(n).padStart(4, "0")}","n":${n}}\n`);
+  await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
+  const slow = await relay(urls[0], (client, piece) => setTimeout(() => client.write(piece), 900));
+  const lossy = await relay(urls[0], (client) => client.destroy());
+  return { setup: { urls, token, slow, lossy }, victim: nodes[0].pid };
+}
+
+try {
+  const { setup, victim } = await startCluster();
+  server.on("request", async ({ url }, response) => {
+    if (url === "/kill") process.kill(-victim, "SIGKILL");
+    if (url === "/") {
+      response.setHeader("Content-Type", "text/html");
+      response.write('<script type="module">import { run } from "/test/cases.js"; run(location.origin);</script>');
+    } else if (/^\/(dist|test)\/\w+\.js$/.test(url)) {
+      response.setHeader("Content-Type", "text/javascript; charset=utf-8").write(readFileSync(new URL(`..${url}`, import.meta.url)));
+    }
+    if (url !== "/results") response.end(url === "/setup" ? JSON.stringify(setup) : undefined);
+  });
+  const reported = new Promise((resolve) => server.on("request", (request) => request.url === "/results" && resolve(json(request))));
+  const flags = ["--headless", "--no-sandbox", "--disable-background-networking", "--disable-component-update", "--remote-debugging-port=0"];
+  const offline = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1";
+  if (process.argv[2] === "chromium") start("chromium", [...flags, offline, `--user-data-dir=${directory}/browser`, base]);
+  else void run(base);
+  const results = await Promise.race([reported, sleep(240_000, [{ name: "all cases end", error: "no result after four minutes" }])]);
+  for (const { name, error } of results) console.log(error ? `not ok: ${name}\n${error}` : `ok: ${name}`);
+  process.exitCode = results.some(({ error }) => error) ? 1 : 0;
+} finally {
+  for (const { child } of children) child.kill();
+  await Promise.all(children.map(({ ended }) => ended));
+  rmSync(directory, { recursive: true, maxRetries: 10 });
+}
+process.exit();

@@ -1,0 +1,59 @@
+"""What can go wrong. Each error says whether a write may have taken effect."""
+
+from typing import Any
+
+import httpx
+
+
+class Error(Exception):
+    """The base of all errors of this package."""
+
+
+class Unavailable(Error):
+    """No node could serve the request in time. It had no effect, so you may send it again."""
+
+
+class UnknownOutcome(Error):
+    """The write may have taken effect, or may take effect later."""
+
+
+class Siblings(Error):
+    """The key has several concurrent values. `Entry.values` has them."""
+
+
+class Refused(Error):
+    """A node refused the request. It had no effect."""
+
+    def __init__(self, status: int, problem: dict[str, Any]) -> None:
+        super().__init__(status, problem)
+        self.status, self.problem = status, problem
+        self.code: str = problem.get("code", "")
+
+    def __str__(self) -> str:
+        return f"{self.status} {self.code}: {self.problem.get('detail', '')}"
+
+
+class ConditionFailed(Refused):
+    """The key has changed since you read it."""
+
+
+class Fenced(Refused):
+    """The id or the run is no longer yours. Stop working on it."""
+
+
+class HeldByOther(Refused):
+    """Another program holds the id. `holder` is its URL, or its name if it gave none."""
+
+    holder = ""
+
+
+def refusal(response: httpx.Response) -> Refused:
+    is_problem = response.headers.get("Content-Type") == "application/problem+json"
+    problem = response.json() if is_problem else {"detail": response.text[:200]}
+    if problem.get("code") == "held":
+        held = HeldByOther(response.status_code, problem)
+        held.holder = response.headers.get("Ringfort-Holder", "")
+        return held
+    if problem.get("code") in ("fenced", "life_over"):
+        return Fenced(response.status_code, problem)
+    return (ConditionFailed if response.status_code == 412 else Refused)(response.status_code, problem)
