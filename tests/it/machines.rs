@@ -86,6 +86,12 @@ impl Machines {
         self.filter(number, &[&["-A", "INPUT", "-i", "eth0"][..], &some, &["-j", "DROP"]].concat());
     }
 
+    /// Limits what it sends to this rate, such as `256kbit`, with a queue of half a second. `None` lifts the limit.
+    pub fn throttle(&self, number: usize, rate: Option<&str>) {
+        let queue = rate.map_or(vec!["pfifo"], |rate| vec!["tbf", "rate", rate, "burst", "4kb", "latency", "500ms"]);
+        run(&[&["tc", "-n", &self.space(number), "qdisc", "replace", "dev", "eth0", "root"][..], &queue].concat());
+    }
+
     pub fn heal(&self) {
         (1..=self.count).for_each(|number| self.filter(number, &["-F", "INPUT"]));
     }

@@ -27,7 +27,7 @@ mod vendor;
 const KEY: [u8; 32] = [7; 32];
 
 /// A signed release, with these lines of shell before it starts.
-fn release(dir: &Path, release: &str, lines: &str) -> Vec<u8> {
+pub fn release(dir: &Path, release: &str, lines: &str) -> Vec<u8> {
     let name = format!("ringfort-{release}-{TARGET}");
     let inner = dir.join(&name);
     fs::create_dir_all(&inner).unwrap();
@@ -43,7 +43,7 @@ fn release(dir: &Path, release: &str, lines: &str) -> Vec<u8> {
     fs::read(signed).unwrap()
 }
 
-fn trusted(dir: &Path) -> PathBuf {
+pub fn trusted(dir: &Path) -> PathBuf {
     let path = dir.join("vendor.pub");
     fs::write(&path, encode_verifying_key(&SigningKey::from_bytes(&KEY).verifying_key())).unwrap();
     path

@@ -1,0 +1,23 @@
+"""python -m metering [up [PORT] | check | meters | gateway NAME | biller NAME | office], in the directory of the data."""
+
+import logging
+import sys
+from collections.abc import Callable
+
+from . import biller, check, gateway, meters, office, up
+
+ROLES: dict[str, Callable[..., None]] = {
+    "up": up.main,
+    "check": check.main,
+    "meters": meters.main,
+    "gateway": gateway.main,
+    "biller": biller.main,
+    "office": office.main,
+}
+
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", datefmt="%X")
+logging.getLogger("httpx").setLevel(logging.WARNING)
+role, *arguments = sys.argv[1:] or ["up"]
+if role not in ROLES:
+    sys.exit(__doc__)
+ROLES[role](*arguments)
