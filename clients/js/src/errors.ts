@@ -32,7 +32,7 @@ export class UnknownOutcome extends Error {
 }
 
 export async function refusal(response: Response): Promise<Refused> {
-  const text = await response.text();
+  const text = response.status < 400 ? "the server redirects; give the client the final address" : await response.text();
   const isProblem = response.headers.get("Content-Type") === "application/problem+json";
   return new Refused(response.status, isProblem ? (JSON.parse(text) as Problem) : { detail: text.slice(0, 200) });
 }

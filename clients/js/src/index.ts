@@ -52,9 +52,10 @@ export class Client {
 
   constructor({ url, token, timeout = 20_000, discover = true }: Options) {
     const urls = [url].flat().map((one) => String(one).replace(/\/+$/, ""));
-    if (!token || urls.length === 0 || !urls.every((one) => /^https?:\/\//.test(one))) {
-      throw new TypeError("give a token, and the URL of a node such as https://n1.example:7480");
+    if (urls.length === 0 || !urls.every((one) => /^https?:\/\//.test(one) && URL.canParse(one))) {
+      throw new TypeError(`give the URL of a node, such as https://n1.example:7480, not "${urls.join()}"`);
     }
+    if (!token || !/^[!-~]+$/.test(token.trim())) throw new TypeError("give a token: one line of ASCII without spaces");
     this.#nodes = new Nodes(urls, token.trim(), timeout, discover);
   }
 
@@ -88,13 +89,13 @@ export class Client {
   /** Stores a string, a `Uint8Array`, or anything else as JSON. The conditions need a `strong` bucket. */
   async put(bucket: string, key: string, value: unknown, options: { ttl?: number; ifMatch?: string; ifAbsent?: boolean } = {}): Promise<void> {
     const { body, headers } = encode(value);
-    if (options.ifMatch) headers["If-Match"] = options.ifMatch;
+    if (options.ifMatch !== undefined) headers["If-Match"] = options.ifMatch;
     if (options.ifAbsent) headers["If-None-Match"] = "*";
     await this.#write("PUT", target(["kv", bucket, key], { ttl: duration(options.ttl) }), headers, body);
   }
 
   async delete(bucket: string, key: string, { ifMatch }: { ifMatch?: string } = {}): Promise<void> {
-    await this.#write("DELETE", target(["kv", bucket, key]), ifMatch ? { "If-Match": ifMatch } : {});
+    await this.#write("DELETE", target(["kv", bucket, key]), ifMatch === undefined ? {} : { "If-Match": ifMatch });
   }
 
   #write(method: string, target: string, headers: Record<string, string>, body?: BodyInit): Promise<Response> {
@@ -167,7 +168,7 @@ export class Client {
     const renewal: Request = {
       method: "PUT",
       target: target(["presence", bucket, id], { ttl: duration(ttl) }),
-      retry: "safe",
+      retry: "repeat",
       each: Math.min(5000, ttl / 4),
       ...(value === undefined ? {} : encode(value)),
     };
@@ -183,7 +184,7 @@ export class Client {
       left.abort();
       // A renewal that is on its way would bring the id back.
       await renewals;
-      await this.#nodes.send({ method: "DELETE", target: target(["presence", bucket, id]), retry: "safe" });
+      await this.#nodes.send({ method: "DELETE", target: target(["presence", bucket, id]), retry: "repeat" });
     };
     return { leave };
   }

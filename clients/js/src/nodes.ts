@@ -2,7 +2,7 @@
 
 import { Refused, Unavailable, UnknownOutcome, couldApply, isFinal, refusal } from "./errors.js";
 
-/** `safe` is a read or a renewal. `repeat` is a write that takes effect once however often it is sent. `once` is any other. */
+/** `safe` is a read. `repeat` is a write that takes effect once however often it is sent. `once` is any other. */
 export type Retry = "safe" | "repeat" | "once";
 
 export interface Request {
@@ -69,10 +69,15 @@ function mayFollow(url: string, namedBy: string): boolean {
   return isLoopback(url) ? isLoopback(namedBy) : url.startsWith("https://");
 }
 
-/** Node says when a connection was refused. A browser does not, so there any failed request may have been sent. */
+/** `fetch` hides the reason in `cause`. */
+export function reasonOf(error: unknown): string {
+  return error instanceof Error && error.cause instanceof Error ? error.cause.message : String(error);
+}
+
+/** Node says when a connection or a certificate was refused. A browser does not, so there any failed request may have been sent. */
 function wasNotSent(error: unknown): boolean {
-  const code = (error as { cause?: { code?: string } }).cause?.code;
-  return code === "ECONNREFUSED" || code === "ENOTFOUND";
+  const code = (error as { cause?: { code?: string } }).cause?.code ?? "";
+  return /ECONNREFUSED|ENOTFOUND|CERT|UNABLE_TO_VERIFY/.test(code);
 }
 
 export class Nodes {
@@ -100,7 +105,9 @@ export class Nodes {
   }
 
   fetch(url: string, init: RequestInit & { headers?: Record<string, string> }): Promise<Response> {
-    return fetch(url, { ...init, headers: { Authorization: `Bearer ${this.token}`, ...init.headers }, cache: "no-store" });
+    // Only the routing table redirects. Any other redirect is a proxy's, and `fetch` would turn a POST into a GET.
+    const redirect = new URL(url).pathname.startsWith("/d/") ? "follow" : "manual";
+    return fetch(url, { ...init, headers: { Authorization: `Bearer ${this.token}`, ...init.headers }, cache: "no-store", redirect });
   }
 
   /** How fast a node answers, and which nodes it names. The first request pays for the connection. */
@@ -142,7 +149,7 @@ export class Nodes {
       const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
-      if (response.status >= 400) throw await refusal(response);
+      if (!response.ok && response.status !== 300) throw await refusal(response);
       const bytes = await response.arrayBuffer();
       return new Response(bytes.byteLength ? bytes : null, response);
     } finally {
@@ -177,11 +184,12 @@ export class Nodes {
           deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }
         const pause = tries < this.order.length ? 0 : (0.5 + Math.random() / 2) * Math.min(50 * tries, 1000);
-        if (performance.now() + pause >= deadline) {
-          const message = `${what}: the last try, at ${url}, ended with: ${String(cause)}`;
+        await sleep(Math.max(0, Math.min(pause, deadline - performance.now())));
+        // After the pause, because a hidden tab may have slept for long.
+        if (performance.now() >= deadline) {
+          const message = `${what}: the last try, at ${url}, ended with: ${reasonOf(cause)}`;
           throw new (isInDoubt ? UnknownOutcome : Unavailable)(message, { cause });
         }
-        await sleep(pause);
       }
     }
   }

@@ -1,7 +1,7 @@
 // The stream of a bucket's changes. It is read with `fetch`, because `EventSource` cannot send a token.
 
-import { Refused, isFinal, refusal } from "./errors.js";
-import { Deadline, type Nodes, sleep } from "./nodes.js";
+import { Refused, Unavailable, isFinal, refusal } from "./errors.js";
+import { Deadline, type Nodes, reasonOf, sleep } from "./nodes.js";
 import { type Row, hasValue, valueIn } from "./values.js";
 
 /**
@@ -40,6 +40,7 @@ async function* parse(response: Response, deadline: Deadline): AsyncGenerator<[s
 }
 
 export async function* follow<T>(nodes: Nodes, target: string, signal?: AbortSignal): AsyncGenerator<WatchEvent<T>> {
+  let giveUpAt = performance.now() + nodes.timeout;
   while (!signal?.aborted) {
     const [url, deadline] = [nodes.best(), new Deadline(signal).set(SILENCE_MS)];
     let [wasHeard, others] = [false, [] as string[]];
@@ -47,7 +48,7 @@ export async function* follow<T>(nodes: Nodes, target: string, signal?: AbortSig
       const response = await nodes.fetch(url + target, { signal: deadline.signal });
       if (!response.ok) throw await refusal(response);
       for await (const [name, data] of parse(response, deadline)) {
-        wasHeard = true;
+        [wasHeard, giveUpAt] = [true, Infinity];
         if (name === "reset") yield { kind: "reset" };
         if (name === "end") others = data.nodes ?? [];
         if (name === "change" && data.key !== undefined) {
@@ -55,8 +56,11 @@ export async function* follow<T>(nodes: Nodes, target: string, signal?: AbortSig
           yield { kind: data.deleted ? "delete" : "put", key: data.key, presence: data.presence ?? false, ...value };
         }
       }
-    } catch (error) {
-      if (error instanceof Refused && isFinal(error)) throw error;
+    } catch (cause) {
+      if (cause instanceof Refused && isFinal(cause)) throw cause;
+      if (performance.now() > giveUpAt && !signal?.aborted) {
+        throw new Unavailable(`GET ${target}: the last try, at ${url}, ended with: ${reasonOf(cause)}`, { cause });
+      }
     } finally {
       deadline.end();
     }

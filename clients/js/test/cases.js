@@ -71,6 +71,11 @@ const cases = {
     const hasty = new Client({ url: lossy, token, discover: false, timeout: 1000 });
     await fails(hasty.put("lww", "lost", 1), UnknownOutcome);
     await fails(hasty.get("lww", "lost"), Unavailable);
+    await fails(hasty.watch("lww").next(), Unavailable);
+  },
+
+  async "a proxy's redirect is no success"({ token, base }) {
+    await fails(new Client({ url: base, token }).publish("lww", "moved/", 1), Refused);
   },
 
   async "a watch, a topic and a presence outlive their node"({ db, urls, token, kill }) {
@@ -115,7 +120,7 @@ export async function run(base) {
   const db = new Client({ url: setup.urls, token: setup.token });
   const results = [];
   for (const [name, test] of Object.entries(cases)) {
-    const tried = test({ ...setup, db, kill: () => fetch(`${base}/kill`, { method: "POST" }) });
+    const tried = test({ ...setup, base, db, kill: () => fetch(`${base}/kill`, { method: "POST" }) });
     results.push({ name, error: await tried.then(() => null, (error) => error.stack ?? String(error)) });
   }
   await fetch(`${base}/results`, { method: "POST", body: JSON.stringify(results) });

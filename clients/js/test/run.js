@@ -63,6 +63,7 @@ try {
   const { setup, victim } = await startCluster();
   server.on("request", async ({ url }, response) => {
     if (url === "/kill") process.kill(-victim, "SIGKILL");
+    if (url.startsWith("/v1/")) response.writeHead(301, { Location: "/setup" });
     if (url === "/") {
       response.setHeader("Content-Type", "text/html");
       response.write('<script type="module">import { run } from "/test/cases.js"; run(location.origin);</script>');

@@ -14,6 +14,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest import mock
 
 import ringfort
 from ringfort.nodes import may_follow
@@ -161,6 +163,10 @@ class ClientTest(unittest.TestCase):
         self.assertRaises(ringfort.UnknownOutcome, db.patch, "map", "k", {"visits": {"add": 1}})
         self.assertEqual((relay.writes, db.get("map", "k").value), (3, {"visits": 1}))
 
+        relay.lose = 1
+        db.request("POST", "/v1/kv/lww", "hello", query={"prefix": "once/"}, repeat=True)
+        self.assertEqual((relay.writes, len(list(db.scan("lww", "once/")))), (5, 1))
+
         relay.lose = 10**6
         hasty = self.client(relay.url, discover=False, timeout=1)
         self.assertRaises(ringfort.UnknownOutcome, hasty.put, "lww", "lost", 1)
@@ -181,6 +187,24 @@ class ClientTest(unittest.TestCase):
             deaf.bind(("127.0.0.1", 0))
             db = self.client(f"http://127.0.0.1:{deaf.getsockname()[1]}", timeout=0.3)
             self.assertRaises(ringfort.Unavailable, db.patch, "map", "k", {"visits": {"add": 1}})
+            self.assertRaises(ringfort.Unavailable, next, db.watch("lww"))
+
+    def test_a_proxy_gets_no_token_and_its_redirect_is_no_success(self):
+        class Redirect(BaseHTTPRequestHandler):
+            def do_PUT(self):
+                self.rfile.read(int(self.headers["Content-Length"]))
+                self.send_response_only(308)
+                self.send_header("Location", "https://n1.example/")
+                self.end_headers()
+
+        proxy = self.enterContext(ThreadingHTTPServer(("127.0.0.1", 0), Redirect))
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        self.addCleanup(proxy.shutdown)
+        url = f"http://127.0.0.1:{proxy.server_port}"
+        self.assertRaisesRegex(ringfort.Refused, "n1.example", self.client(url).put, "lww", "k", 1)
+        with mock.patch.dict(os.environ, {"http_proxy": url, "no_proxy": ""}):
+            self.client(self.urls).put("lww", "past the proxy", 1)
+        self.assertRaisesRegex(ValueError, "one line", ringfort.Client, url, "rf_a\nb")
 
     def test_the_cache_answers_from_memory_until_a_change_or_an_expiry(self):
         relay = Relay(self.urls[0])
@@ -219,6 +243,8 @@ class ClientTest(unittest.TestCase):
         staged = until(lambda: (found := self.db.document("tariff", later)) and found.version == 2 and found)
         self.assertEqual(staged, ringfort.Document(2, [2], later, is_final=False))
         self.assertEqual(self.db.document("tariff").value, [1])
+        self.db.put_document("first", [1], if_match=0)
+        self.assertRaises(ringfort.ConditionFailed, self.db.put_document, "first", [2], if_match=0)
 
     def test_an_id_has_one_holder_and_a_silent_one_is_fenced(self):
         one, two = self.db.program("one", "http://one.example", patience=3), self.enterContext(self.db.program("two"))

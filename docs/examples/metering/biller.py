@@ -5,6 +5,7 @@ account decides which readings a bill has. The account keeps its last bill until
 """
 
 import logging
+import time
 from datetime import datetime
 from itertools import islice
 from typing import Any
@@ -83,3 +84,4 @@ def main(name: str) -> None:
                     run.note = f"{readings} readings"
             except ringfort.Error as error:
                 log.warning("the run failed: %s", error)
+                time.sleep(1)

@@ -27,7 +27,7 @@ def report(db: ringfort.Client, http: httpx.Client, meter: str, reading: dict[st
 
 
 def measure(meter: str, token: str) -> None:
-    db, http = connect(token), httpx.Client(headers={"Authorization": f"Bearer {token}"})
+    db, http = connect(token), httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False)
     memory = sqlite3.connect("meters.db", isolation_level=None, timeout=60)
     last = "SELECT number, at, wh, confirmed FROM readings WHERE meter = ? ORDER BY number DESC LIMIT 1"
     while True:

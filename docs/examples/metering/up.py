@@ -27,9 +27,8 @@ def keep_running(name: str, running: dict[str, subprocess.Popen[bytes]]) -> None
 
 
 def main(port: str = "7480") -> None:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    for name in ("RINGFORT_URL", "RINGFORT_TOKEN"):  # the example must not set up another cluster
-        os.environ.pop(name, None)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
     command = ["ringfort", "dev", "--json", "--nodes", "3", "--port", port]
     dev = subprocess.Popen(command, env=os.environ | {"RINGFORT_IMPORT_DIR": str(HERE)}, stdout=subprocess.PIPE)
     running: dict[str, subprocess.Popen[bytes]] = {}

@@ -68,10 +68,14 @@ class Client:
         headers: Mapping[str, str] | None = None,
         repeat: bool = False,
     ) -> httpx.Response:
-        """Any other route, with the same failover. With `repeat`, a write in doubt is sent again."""
-        body, kind = (None, {}) if value is None else encode(value)
+        """Any other route, with the same failover. With `repeat`, a write in doubt is sent again under one
+        Idempotency-Key; use it only for a route that honours that key, or is safe to repeat."""
+        body, own = (None, {}) if value is None else encode(value)
+        own |= write_headers() if repeat else {}
         retry: Retry = "safe" if method in ("GET", "HEAD") else "repeat" if repeat else "once"
-        return self._nodes.send(method, path, retry, query=query, headers={**kind, **(headers or {})}, body=body)
+        merged = httpx.Headers(own)
+        merged.update(headers)
+        return self._nodes.send(method, path, retry, query=query, headers=merged, body=body)
 
     def create_bucket(self, name: str, kind: str = "lww", **options: Any) -> None:
         """Creates a bucket, or changes its options, such as `ttl="7d"`."""
@@ -154,7 +158,8 @@ class Client:
             query = {**query, "after": after}
 
     def watch(self, bucket: str, prefix: Key = "") -> Iterator[Event]:
-        """Each changed key, for ever. It begins with `reset`, and moves to another node by itself."""
+        """Each changed key, for ever. It begins with `reset`, and moves to another node by itself. Only the first
+        connection has the `timeout`."""
         return follow(self._nodes, bucket, prefix)
 
     def cache(self, bucket: str, prefix: str = "", size: int = 10_000) -> Cache:
@@ -200,10 +205,10 @@ class Client:
 
     def put_document(self, name: str, value: Any, since: datetime | None = None, if_match: int | None = None) -> int:
         """Adds a version that holds from now or from `since`, and returns its number."""
-        headers = {"If-Match": f'"{if_match}"'} if if_match else {}
+        headers = {} if if_match is None else {"If-Match": f'"{if_match}"'}
         path, query = path_of("documents", name), {"from": instant(since)}
         # Without a condition, a late repeat could replace a version that somebody else has added meanwhile.
-        return int(self.request("PUT", path, value, query=query, headers=headers, repeat=bool(if_match)).json()["version"])
+        return int(self.request("PUT", path, value, query=query, headers=headers, repeat=bool(headers)).json()["version"])
 
     def program(self, name: str, url: str | None = None, patience: float = 10) -> Program:
         """Starts a heartbeat. After `patience` without one, others may take this program's ids and runs."""
@@ -250,7 +255,7 @@ class Client:
 
 
 def write_headers(if_match: str | None = None) -> dict[str, str]:
-    return {"Idempotency-Key": str(uuid.uuid4())} | ({"If-Match": if_match} if if_match else {})
+    return {"Idempotency-Key": str(uuid.uuid4())} | ({} if if_match is None else {"If-Match": if_match})
 
 
 def duration(seconds: float | None) -> str | None:

@@ -50,6 +50,8 @@ class HeldByOther(Refused):
 def refusal(response: httpx.Response) -> Refused:
     is_problem = response.headers.get("Content-Type") == "application/problem+json"
     problem = response.json() if is_problem else {"detail": response.text[:200]}
+    if response.has_redirect_location:
+        problem = {"detail": f"the server redirects to {response.headers['Location']}; use that address"}
     if problem.get("code") == "held":
         held = HeldByOther(response.status_code, problem)
         held.holder = response.headers.get("Ringfort-Holder", "")

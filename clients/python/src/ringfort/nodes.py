@@ -1,11 +1,13 @@
 """Chooses the node for each request, and decides whether a failed request is sent again."""
 
 import random
+import re
 import ssl
 import threading
 import time
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Literal
 from urllib.parse import urlencode
 
@@ -32,6 +34,10 @@ def is_loopback(url: str) -> bool:
     return httpx.URL(url).host in ("127.0.0.1", "localhost", "::1")
 
 
+def trusting(ca: str) -> ssl.SSLContext:
+    return ssl.create_default_context(cadata=Path(ca).read_text(encoding="utf-8-sig"))
+
+
 def may_follow(url: str, named_by: str) -> bool:
     """The token goes to each node, so it may not leave this machine unencrypted."""
     return is_loopback(named_by) if is_loopback(url) else url.startswith("https://")
@@ -42,11 +48,15 @@ class Nodes:
         self.seeds = [url.strip().rstrip("/") for url in urls]
         if not self.seeds or not all(url.startswith(("http://", "https://")) for url in self.seeds):
             raise ValueError(f"give the URL of a node, such as https://n1.example:7480, not {urls!r}")
+        if not re.fullmatch(r"[!-~]+", token):
+            raise ValueError("a token is one line of ASCII without spaces")
         self.timeout, self.discover = timeout, discover
         self.http = httpx.Client(
             headers={"Authorization": f"Bearer {token}"},
-            verify=ssl.create_default_context(cafile=ca) if ca else True,
+            verify=trusting(ca) if ca else True,
             limits=httpx.Limits(max_connections=None),
+            # HTTP_PROXY must not carry the token for a local node to another machine.
+            mounts={f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")},
         )
         self.order = list(self.seeds)
         """The best node first. Threads replace the list, and never change it."""
@@ -123,7 +133,8 @@ class Nodes:
             else:
                 if "Ringfort-Nodes" in response.headers:
                     self.demote(url, response.headers.get_list("Ringfort-Nodes", split_commas=True))
-                if response.status_code < 400:
+                # Only the routing table redirects. Any other redirect is a proxy's, and has stored nothing.
+                if response.status_code < 400 and (path.startswith("/d/") or not response.has_redirect_location):
                     return response
                 failure = refused = refusal(response)
                 if refused.code == "too_many_idempotency_keys" and not is_in_doubt:
@@ -141,10 +152,11 @@ class Nodes:
                 is_in_doubt, deadline = True, began if retry == "once" else min(deadline, began + REPEAT_WITHIN_S)
             tries += 1
             pause = random.uniform(0.5, 1) * min(0.05 * tries, 1) if tries >= len(self.order) else 0
-            if time.monotonic() + pause >= deadline:
+            time.sleep(max(0, min(pause, deadline - time.monotonic())))
+            # After the pause, because the process may have stood still for long.
+            if time.monotonic() >= deadline or self.http.is_closed:
                 kind = UnknownOutcome if is_in_doubt else Unavailable
                 raise kind(f"{method} {path}: the last try, at {url}, ended with: {failure}") from failure
-            time.sleep(pause)
 
 
 def could_apply(refused: Refused) -> bool:

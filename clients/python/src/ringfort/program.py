@@ -24,6 +24,7 @@ class Program:
         self._nodes, self._name, self._url, self._patience = nodes, name, url, patience
         self._closed = threading.Event()
         self._runs: dict[str, Run] = {}
+        self._turns: dict[str, threading.Lock] = {}
         self._fences: dict[str, int] = {}  # by task, from the last heartbeat
         self._unreported: dict[str, dict[str, Any]] = {}
         self.life: str | None = None
@@ -70,6 +71,10 @@ class Program:
     @contextmanager
     def take(self, task: str) -> Iterator["Run"]:
         """Waits until this program gets a run, also through outages. An exception in the block fails the try."""
+        with self._turns.setdefault(task, threading.Lock()):
+            yield from self._run(task)
+
+    def _run(self, task: str) -> Iterator["Run"]:
         run = self._runs[task] = self._wait_for(task)
         try:
             yield run
@@ -146,8 +151,8 @@ class Held:
 
     def __init__(self, nodes: Nodes, program: Program, path: str, life: str) -> None:
         self._nodes, self._program, self._path, self._life = nodes, program, path, life
-        # A repeated take gets the same fence, so the caller may always try again.
-        taken = nodes.send("POST", path, "safe", query={"as": life})
+        # A repeated take gets the same fence, also after `UnknownOutcome`.
+        taken = nodes.send("POST", path, "repeat", query={"as": life})
         self.fence = int(taken.headers["Ringfort-Fence"])
         self.state: Any = value_of(taken) if taken.content else None
         self._etag: str | None = taken.headers["ETag"]
@@ -173,8 +178,11 @@ class Held:
     def release(self) -> None:
         """Frees the id and keeps its state."""
         self._etag = None
-        with suppress(Fenced):
-            self._nodes.send("DELETE", self._path, "safe", headers={"Ringfort-Fence": str(self.fence)})
+        try:
+            self._nodes.send("DELETE", self._path, "repeat", headers={"Ringfort-Fence": str(self.fence)})
+        except Error as error:
+            if not isinstance(error, Fenced) and not isinstance(error.__cause__, Fenced):
+                raise
 
     def __enter__(self) -> Self:
         return self

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import random
 import threading
 import time
@@ -12,7 +13,7 @@ from typing import Any, Literal, Self
 
 import httpx
 
-from .errors import Refused, Unavailable, refusal
+from .errors import Error, Refused, Unavailable, refusal
 from .nodes import NOT_NOW, Nodes, query_string
 from .values import Entry, Key, key_in, path_of
 
@@ -44,15 +45,17 @@ def parse(chunks: Iterator[bytes]) -> Iterator[tuple[str, Any]]:
 
 def follow(nodes: Nodes, bucket: str, prefix: Key, is_over: Callable[[], bool] = lambda: False) -> Iterator[Event]:
     target = path_of("changes", bucket) + query_string({"prefix": prefix})
+    deadline = time.monotonic() + nodes.timeout
     while not is_over():
         url, was_heard, others = nodes.best(), False, []
+        failure: Exception | None = None
         try:
             with nodes.http.stream("GET", url + target, timeout=httpx.Timeout(SILENCE_S, connect=2)) as response:
-                if 400 <= response.status_code < 500 and response.status_code not in NOT_NOW:
+                if response.status_code != 200:
                     response.read()
                     raise refusal(response)
-                for name, data in parse(response.iter_bytes()) if response.status_code == 200 else ():
-                    was_heard = True
+                for name, data in parse(response.iter_bytes()):
+                    was_heard, deadline = True, math.inf
                     if is_over():
                         return
                     if name == "change":
@@ -61,8 +64,12 @@ def follow(nodes: Nodes, bucket: str, prefix: Key, is_over: Callable[[], bool] =
                         yield Event("reset")
                     elif name == "end":
                         others = data.get("nodes", [])
-        except httpx.TransportError as error:
-            log.info("the watch of %s at %s broke off: %r", bucket, url, error)
+        except (httpx.TransportError, Refused) as error:
+            if isinstance(error, Refused) and error.status < 500 and error.status not in NOT_NOW:
+                raise
+            failure = error
+        if time.monotonic() > deadline:
+            raise Unavailable(f"the watch of {bucket}: the last try, at {url}, ended with: {failure}") from failure
         nodes.demote(url, others)
         if was_heard:
             yield Event("lost")
@@ -77,8 +84,7 @@ class Cache:
         self._lock = threading.Lock()
         self._slots: OrderedDict[bytes, list[Entry | None]] = OrderedDict()  # an empty slot is being read
         self._is_following = self._is_closed = False
-        events = follow(nodes, bucket, prefix, lambda: self._is_closed)
-        threading.Thread(target=self._follow, args=(events,), daemon=True).start()
+        threading.Thread(target=self._follow, args=(nodes, bucket), daemon=True).start()
 
     def get(self, key: Key) -> Entry | None:
         """All callers get the same object, so do not change its value."""
@@ -97,21 +103,22 @@ class Cache:
             slot.append(self._read(key))
         return slot[0]
 
-    def _follow(self, events: Iterator[Event]) -> None:
-        try:
-            for event in events:
-                with self._lock:
-                    if event.kind in ("reset", "lost"):
-                        self._slots.clear()
-                        self._is_following = event.kind == "reset"
-                    else:
-                        self._slots.pop(as_bytes(event.key), None)
-        except Refused as refused:
-            log.warning("the cache is off, because its watch was refused: %s", refused)
-        except Unavailable:
-            pass  # the client is closed
-        finally:
-            self._is_following = False
+    def _follow(self, nodes: Nodes, bucket: str) -> None:
+        while not self._is_closed and not nodes.http.is_closed:
+            try:
+                for event in follow(nodes, bucket, self._prefix, lambda: self._is_closed):
+                    with self._lock:
+                        if event.kind in ("reset", "lost"):
+                            self._slots.clear()
+                            self._is_following = event.kind == "reset"
+                        else:
+                            self._slots.pop(as_bytes(event.key), None)
+            except Error as error:
+                if not nodes.http.is_closed:
+                    log.warning("the cache of %s is off until its watch works: %s", bucket, error)
+            finally:
+                self._is_following = False
+            time.sleep(5)
 
     def close(self) -> None:
         self._is_closed = True
