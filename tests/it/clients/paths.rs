@@ -32,7 +32,7 @@ impl Response {
         Self { status_line, headers, body: String::from_utf8(body).unwrap() }
     }
 
-    /// Blanks what differs between any two requests: the date, the request's id, and the version that a write made.
+    /// Blanks what differs between any two requests: times, the request's id, and the version that a write made.
     fn comparable(mut self) -> Self {
         let document: Value = serde_json::from_str(&self.body).unwrap_or_default();
         let varying: &[&str] = if document["outcome"] == "ok" { &["at", "context"] } else { &["request_id"] };
@@ -42,7 +42,7 @@ impl Response {
         }
         for (name, value) in &mut self.headers {
             match name.as_str() {
-                "date" => value.clear(),
+                "date" | "ringfort-expires-in-ms" => value.clear(),
                 "content-length" => *value = (value.parse::<usize>().unwrap() + self.body.len() - before).to_string(),
                 _ => {}
             }
