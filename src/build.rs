@@ -5,7 +5,5 @@ fn main() {
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
         // Each crate has its own copies of generic functions. Folding equal ones keeps the binary under 40 MB.
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
-        // Strings that end alike share their bytes.
-        println!("cargo::rustc-link-arg-bins=-Wl,-O2");
     }
 }
