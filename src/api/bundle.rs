@@ -64,8 +64,10 @@ pub(crate) static ROUTES: Routes = Routes {
             || {
                 let parameters =
                     vec![describe::query("file", "Only this file, as text", describe::text(256), "report.html")];
-                let responses =
-                    vec![(200, "A ZIP file", Content::File), (404, "It is not kept any more", Content::Problem)];
+                let responses = vec![
+                    (200, "A ZIP file, or with `file` one file of it as text", Content::Stored),
+                    (404, "It is not kept any more", Content::Problem),
+                ];
                 Described { parameters, body: None, responses }
             },
         ),

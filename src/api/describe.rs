@@ -14,6 +14,8 @@ pub enum Content {
     Text,
     Pem,
     Events,
+    /// A document, or events with `follow=true`.
+    JsonOrEvents(&'static str),
     /// NDJSON or CSV.
     Rows,
     File,

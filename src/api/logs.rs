@@ -236,7 +236,7 @@ fn describe_logs() -> Described {
             200,
             "Lines of all nodes, the earliest first; nodes that did not answer are named, with who has their last lines. \
              Followed: each line as an event `line` with an id, and `silent` when other nodes do not answer",
-            Content::Json("LogPage"),
+            Content::JsonOrEvents("LogPage"),
         ),
         (400, "A parameter is not one", Content::Problem),
         (503, "As many streams as may be are open, or the node is stopping", Content::Problem),

@@ -50,6 +50,9 @@ fn operation(route: &Route, path: &str, described: Described) -> Value {
         .collect();
     parameters.extend(described.parameters);
     let mut responses = Map::new();
+    if parameters.iter().any(|parameter| parameter.get("in").is_some_and(|place| place == "query")) {
+        responses.insert("400".to_owned(), response("A parameter is unknown, wrong or given twice", Content::Problem));
+    }
     // What an operation says itself of a status counts.
     for (status, text, content) in refusals(route.need).into_iter().chain(described.responses) {
         responses.insert(status.to_string(), response(text, content));
@@ -81,12 +84,11 @@ fn response(text: &str, content: Content) -> Value {
         Content::Json(schema) => json!({ "application/json": { "schema": schema::reference(schema) } }),
         Content::Pem => json!({ "application/x-pem-file": { "schema": { "type": "string" } } }),
         Content::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
-        // Of one event, by the names of its fields; as later versions of the specification have it for `itemSchema`.
-        Content::Events => json!({ "text/event-stream": { "schema": {
-            "type": "object",
-            "properties": { "id": { "type": "string" }, "event": { "type": "string" }, "data": { "type": "string" } },
-            "required": ["event", "data"],
-        } } }),
+        Content::Events => json!({ "text/event-stream": { "schema": event() } }),
+        Content::JsonOrEvents(schema) => json!({
+            "application/json": { "schema": schema::reference(schema) },
+            "text/event-stream": { "schema": event() },
+        }),
         Content::Rows => json!({
             "application/x-ndjson": { "schema": { "type": "string" } },
             "text/csv": { "schema": { "type": "string" } },
@@ -95,6 +97,15 @@ fn response(text: &str, content: Content) -> Value {
         Content::Stored => json!({ "*/*": { "schema": {} } }),
     };
     json!({ "description": text, "content": content })
+}
+
+/// The schema of one event, by the names of its fields; later versions of the specification call it `itemSchema`.
+fn event() -> Value {
+    json!({
+        "type": "object",
+        "properties": { "id": { "type": "string" }, "event": { "type": "string" }, "data": { "type": "string" } },
+        "required": ["event", "data"],
+    })
 }
 
 /// What any route of this need may be refused with.
