@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::bundle::unpacked;
 use crate::cluster_faces::{cluster, get};
 use crate::documents::run_manual;
+use crate::settings::in_force;
 use crate::settings::run;
 use crate::support::{Node, Reply, assert_speed, call, client, command, ended, eventually, ringfort_in, send};
 use crate::tasks::ask;
@@ -319,4 +320,21 @@ async fn the_examples_of_the_manual_run() {
     for expected in ["meter-7/2026-12-26", "403", "meter-7 is present", "device_blocked"] {
         assert!(out.contains(expected), "{expected} in {out}");
     }
+}
+
+#[tokio::test]
+async fn a_backup_with_a_fleet_and_a_setting_is_restored_as_it_was_written() {
+    // Signed with the key of the fleet in that file.
+    const METER_7: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJFZERTQSJ9.eyJpc3MiOiJtZXRlcnMiLCJzdWIiOiJtZXRlci03In0.rm96vQ78KiY0xddYqdyPzJHQg9JasCocs1CyqKOS1VBrvwcSsXttm80PPeL2yBY9ruhaXNfLM6AbDAsJQnZKDw";
+    const METER_8: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJFZERTQSJ9.eyJpc3MiOiJtZXRlcnMiLCJzdWIiOiJtZXRlci04In0.7fpHynH5cRZh9V8DHew_5zzX7e970v-HRTb-7CW4ISUNeI6BL7xPiqUAU9VsKHVSP2bEAVXxzUL-r1U92XZ7CA";
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let restored =
+        call(&node.owner(), "POST", "/v1/restore", &[], &include_bytes!("../fixtures/backup-2-fleet.gz")[..]).await;
+    assert_eq!(restored.status, 200, "{restored:?}");
+    let url = node.url().await;
+    let read = async |token| call(&client(&url, Some(token)), "GET", "/v1/kv/config/meter-7/interval", &[], "").await;
+    assert_eq!(read(METER_7).await.text(), "60");
+    assert_eq!(read(METER_8).await.problem(), (401, "device_blocked".to_owned()));
+    eventually("the setting", async || (in_force(&node, "backup_keep").await == "3").then_some(())).await;
 }

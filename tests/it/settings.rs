@@ -18,7 +18,7 @@ pub async fn set(node: &Node, key: &str, value: impl Into<Value>) -> Value {
     reply.json()
 }
 
-async fn in_force(node: &Node, key: &str) -> String {
+pub async fn in_force(node: &Node, key: &str) -> String {
     let config = get(node, "/v1/config").await;
     config["config"].as_array().unwrap().iter().find(|row| row["key"] == key).unwrap()["value"]
         .as_str()
