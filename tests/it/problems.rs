@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use ringfort::base::time;
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;
@@ -197,14 +198,17 @@ async fn an_outage_is_measured_with_its_cause_and_unseen_time_counts_as_down() {
     settled(&nodes).await;
     assert_eq!(ask(&nodes[0].owner(), "PUT", "buckets/b", json!({})).await.status, 201);
     let down_s = async |node: &Node| get(node, "/v1/availability").await["down_s"].as_u64().unwrap();
-    let before = down_s(&nodes[0]).await;
 
+    let killed = time::rfc3339(time::wall_ms());
     nodes[2].kill();
     eventually("n3 is down", async || {
         (get(&nodes[0], "/v1/members").await["members"][2]["state"] == "down").then_some(())
     })
     .await;
-    assert_eq!(down_s(&nodes[0]).await, before, "two of three serve all data");
+    // There may be an earlier outage, from the time when the cluster formed.
+    let view = get(&nodes[0], "/v1/availability").await;
+    assert!(view["outages"][0]["at"].as_str().is_none_or(|at| *at < *killed), "two of three serve all data: {view}");
+    let before = down_s(&nodes[0]).await;
     nodes[1].kill();
     eventually("an outage", async || (down_s(&nodes[0]).await >= before + 3).then_some(())).await;
     assert_eq!(get(&nodes[0], "/v1/availability").await["outages"][0]["cause"], "n2, n3 did not serve");

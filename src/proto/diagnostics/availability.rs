@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 pub const WINDOW_MS: u64 = 30 * 86_400_000;
 /// In the record of one machine, about 200 KiB. With more changes than this in 30 days, the record covers less time.
 const SPANS_MAX: usize = 2000;
+/// A machine looks each second. One whose last look is older than this has stopped looking.
+const NEXT_LOOK_MS: u64 = 2000;
 const UNSEEN: &str = "no machine was running, or none that answers now has a record of this time";
 
 /// A time in which a machine saw the same state, in wall milliseconds.
@@ -65,11 +67,13 @@ impl Summary {
             records.iter().flat_map(|record| &record.spans).filter(|span| span.from_ms <= now_ms).collect();
         spans.sort_by_key(|span| span.from_ms);
         let up = || spans.iter().filter(|span| span.cause.is_none());
-        // The last look lies up to a second back, and that second is no outage.
-        let to_ms = spans.iter().map(|span| span.to_ms).max().unwrap_or(now_ms).min(now_ms);
-        let from_ms = up().next().map_or(to_ms, |first| first.from_ms).max(to_ms.saturating_sub(WINDOW_MS));
+        // The measurement ends where all machines have looked: the next look of any may show that the rest was up.
+        let latest_ms = spans.iter().map(|span| span.to_ms).max().unwrap_or(now_ms).min(now_ms);
+        let last_looks = records.iter().filter_map(|record| Some(record.spans.last()?.to_ms));
+        let to_ms = last_looks.filter(|at_ms| at_ms + NEXT_LOOK_MS > latest_ms).fold(latest_ms, u64::min);
+        let from_ms = up().next().map_or(to_ms, |first| first.from_ms.min(to_ms)).max(to_ms.saturating_sub(WINDOW_MS));
         let (mut outages, mut seen_ms) = (Vec::new(), from_ms);
-        for (begin_ms, end_ms) in up().map(|span| (span.from_ms, span.to_ms)).chain([(to_ms, to_ms)]) {
+        for (begin_ms, end_ms) in up().map(|span| (span.from_ms.min(to_ms), span.to_ms)).chain([(to_ms, to_ms)]) {
             if begin_ms > seen_ms {
                 outages.push(Span { from_ms: seen_ms, to_ms: begin_ms, cause: Some(cause(&spans, seen_ms, begin_ms)) });
             }
@@ -130,6 +134,11 @@ mod tests {
     fn one_machine_that_saw_all_data_served_is_enough() {
         assert_eq!(outages(&["uuddddduuu", "uuuuuuuuuu"]), []);
         assert_eq!(outages(&["uuu   uuuu", "uuuuuuu   "]), []);
+    }
+
+    #[test]
+    fn the_time_until_the_next_look_of_a_serving_machine_is_no_outage() {
+        assert_eq!(outages(&["uuu", "dddd"]), []);
     }
 
     #[test]
