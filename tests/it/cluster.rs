@@ -33,13 +33,16 @@ pub struct Cluster {
     again: Vec<Child>,
 }
 
-/// A port with some free ones behind it.
+/// The first of up to 31 free ports. No other test gets them before this one ends.
 pub fn free_ports(count: u16) -> u16 {
+    const BLOCK: u16 = 32;
+    assert!(count < BLOCK);
+    // A socket on the last port of a block marks it as taken, also while the test has no server on the others.
+    let reserve = |base: &u16| TcpListener::bind(("127.0.0.1", base + BLOCK - 1)).map(std::mem::forget).is_ok();
     let fits = |base: &u16| (*base..base + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
     // Below those that the system gives to clients: theirs stay taken for a while.
-    // Tests run beside each other, with numbers that follow each other.
-    let first = 10_000 + u16::try_from(std::process::id() % 625 * 32).unwrap();
-    (first..32_000).step_by(usize::from(count)).find(fits).unwrap()
+    let first = 10_000 + u16::try_from(std::process::id() % 625).unwrap() * BLOCK;
+    (first..32_000).step_by(BLOCK.into()).filter(reserve).find(fits).unwrap()
 }
 
 /// Whether a thread of this process group runs, or could be woken.

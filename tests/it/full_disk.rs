@@ -270,9 +270,12 @@ async fn fill_up_and_make_room(leave: u64) {
         acked.extend(writer.await.unwrap());
     }
     disk.make_room();
-    wire::until("writes are taken again", async || match Wire::reach(&node, &token).await {
-        Some(mut wire) => matches!(wire.put("k", "after").await, Some((200, _))),
-        None => false,
+    // A worker whose index found no room takes writes until its next look at the disk, and then starts anew.
+    wire::until("writes are taken again, by a worker that stays", async || {
+        let Some(mut wire) = Wire::reach(&node, &token).await else { return false };
+        let is_taken = matches!(wire.put("k", "after").await, Some((200, _)));
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        is_taken && matches!(wire.put("k", "after").await, Some((200, _)))
     })
     .await;
     acked.push("after".to_owned());

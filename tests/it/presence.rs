@@ -232,11 +232,15 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
     assert!(renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
     assert_eq!(watcher.expect("a", false).await["value"], json!({ "v": 1 }));
     let records = async || join_all(nodes.iter().map(|node| metric(node, "ringfort_journal_records_total"))).await;
-    let before = eventually("all have the row", async || Some(records().await).filter(|all| !all.contains(&0))).await;
-    for _ in 0..200 {
-        assert!(!renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
-    }
-    assert_eq!(records().await, before);
+    // Each node reads all rows once at the first arrival, and that read may repair a copy during the first round.
+    eventually("200 renewals without a record in any journal", async || {
+        let before = records().await;
+        for _ in 0..200 {
+            assert!(!renew(&nodes[0], "/a?ttl=1h", "{\"v\":1}").await);
+        }
+        (!before.contains(&0) && records().await == before).then_some(())
+    })
+    .await;
 
     // Its row at another node comes and goes without an event.
     assert!(renew(&nodes[2], "/a?ttl=1s", "{\"v\":1}").await);

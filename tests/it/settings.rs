@@ -69,12 +69,11 @@ async fn a_setting_holds_on_all_machines_and_on_one_that_joins_unless_its_file_w
     assert!(call(&nodes[0].owner(), "GET", "/settings/backups", &[], "").await.text().contains("Locked on <bdi>n3"));
     let tested = run(&nodes[0], &["config", "test", "backups"]);
     assert_eq!((tested.code, tested.out.matches("it can write").count()), (0, 3), "{tested:?}");
-    let listed = get(&nodes[1], "/v1/backups").await;
-    assert_eq!(
-        listed["machines"].as_array().unwrap().iter().filter(|it| it["next"].is_string()).count(),
-        3,
-        "{listed}"
-    );
+    eventually("n2 lists the next backup of all three", async || {
+        let listed = get(&nodes[1], "/v1/backups").await;
+        (listed["machines"].as_array().unwrap().iter().filter(|it| it["next"].is_string()).count() == 3).then_some(())
+    })
+    .await;
 
     set(&nodes[0], "backup_dir", "/no/such/disk").await;
     nodes[2].kill();
@@ -199,6 +198,7 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
         writes.await.unwrap();
         assert!(restarted.code == 0 && restarted.err.contains("serves again"), "{restarted:?}");
         assert_ne!(nodes[index].status().await["worker_pid"], before);
+        settled(&nodes).await;
     }
     assert_eq!(get(&nodes[2], "/v1/crashes").await["crashes"], json!([]));
 

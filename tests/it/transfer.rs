@@ -230,20 +230,22 @@ async fn a_row_without_an_end_is_refused_before_it_fills_memory() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
     let owner = node.owner();
-    let before = peak_mib(&node).await;
-    // Buffers and pages of the program take about 20 MiB for a row of any size. One that was kept whole would show above that.
-    let endless = "x".repeat(48 << 20);
-    let quoted = import(&owner, "b", "format=csv", format!("id,x\n1,one\n2,\"{endless}")).await;
-    let header = import(&owner, "c", "format=csv", endless.clone()).await;
-    for (refused, at) in [(&quoted, "line 3"), (&header, "line 1")] {
-        assert_eq!(refused.problem(), (422, "unsuitable".to_owned()));
-        assert!(refused.text().contains(at) && refused.text().contains("nothing was stored"), "{}", refused.text());
+    // The first round takes the buffers and pages of the program that a row of any size needs.
+    let mut peaks = Vec::new();
+    for (mib, bucket) in [(8, "a"), (48, "b")] {
+        let endless = "x".repeat(mib << 20);
+        let quoted = import(&owner, bucket, "format=csv", format!("id,x\n1,one\n2,\"{endless}")).await;
+        let header = import(&owner, "c", "format=csv", endless.clone()).await;
+        for (refused, at) in [(&quoted, "line 3"), (&header, "line 1")] {
+            assert_eq!(refused.problem(), (422, "unsuitable".to_owned()));
+            assert!(refused.text().contains(at) && refused.text().contains("nothing was stored"), "{}", refused.text());
+        }
+        let lines = format!("{{\"id\":\"3\"}}\n{{\"id\":\"{endless}\n{{\"id\":\"4\"}}\n");
+        let report = import(&owner, bucket, "format=ndjson&key=id", lines).await.json();
+        assert_eq!((counts(&report), &report["errors"][0]["line"]), ([3, 2, 0, 1], &json!(2)), "it costs only itself");
+        peaks.push(peak_mib(&node).await);
     }
-    let lines = format!("{{\"id\":\"3\"}}\n{{\"id\":\"{endless}\n{{\"id\":\"4\"}}\n");
-    let report = import(&owner, "b", "format=ndjson&key=id", lines).await.json();
-    assert_eq!((counts(&report), &report["errors"][0]["line"]), ([3, 2, 0, 1], &json!(2)), "it costs only itself");
-    let peak = peak_mib(&node).await;
-    assert!(peak < before + 24, "grew from {before} to {peak} MiB");
+    assert!(peaks[1] < peaks[0] + 24, "40 MiB more in a row took this many MiB: {peaks:?}");
     assert_eq!(import(&owner, "b", "format=csv", "id,x\n4,four\n").await.status, 200);
 }
 

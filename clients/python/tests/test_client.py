@@ -29,6 +29,12 @@ def until(holds):
     return found
 
 
+def ranked(db):
+    """The nodes after a request. A probe may time out, and only a request starts the next ranking."""
+    db.get("lww", "k")
+    return db.nodes
+
+
 class Relay:
     """Passes connections on to a node. It cuts the connection in place of the next `lose` answers to writes
     that contain `writes_with`, and in place of passing on a request that contains `refuse`."""
@@ -133,12 +139,10 @@ class ClientTest(unittest.TestCase):
     def test_it_finds_the_nodes_prefers_the_fastest_and_leaves_a_drained_one(self):
         slow = Relay(self.urls[0], delay=0.8)
         db = self.client([slow.url, Relay(self.urls[1]).url], discover=False)
-        db.get("lww", "k")
-        until(lambda: db.nodes[-1] == slow.url)
+        until(lambda: ranked(db)[-1] == slow.url)
 
         db = self.client(self.urls[0])
-        db.get("lww", "k")
-        until(lambda: sorted(db.nodes) == self.urls)
+        until(lambda: sorted(ranked(db)) == self.urls)
         first = db.nodes[0]
         name = next(node["name"] for node in self.dev["nodes"] if node["url"] == first)
         command = [os.environ.get("RINGFORT_BINARY", "ringfort"), "drain", name]
@@ -323,9 +327,10 @@ class ClientTest(unittest.TestCase):
                 except ringfort.UnknownOutcome as error:
                     in_doubt.append(error)
 
+        until(lambda: sorted(ranked(watcher)) == self.urls)
         with ThreadPoolExecutor(4) as pool:
             counters = [pool.submit(count) for _ in range(4)]
-            until(lambda: len(acked) >= 10 and sorted(watcher.nodes) == self.urls)
+            until(lambda: len(acked) >= 10)
             os.killpg(self.dev["nodes"][0]["pid"], signal.SIGKILL)
             for counter in counters:
                 counter.result()
