@@ -480,7 +480,7 @@ fn show_part(part: &Value, as_json: bool) {
 }
 
 /// A node by its number or name, as `/v1/members` shows it.
-async fn find_member(client: &Client, node: &str) -> Result<Option<Value>, Failure> {
+pub(crate) async fn find_member(client: &Client, node: &str) -> Result<Option<Value>, Failure> {
     let all = client.ask(Method::GET, "/v1/members").await?;
     let mut members = all.get("members").and_then(Value::as_array).into_iter().flatten();
     Ok(members.find(|member| cell(member, "/id") == node || cell(member, "/name") == node).cloned())

@@ -267,14 +267,14 @@ async fn measure(
     length: Duration,
 ) -> Result<Tally, Failure> {
     let interrupted = tokio::select! {
-            worked = run.work_off() => {
-                worked.map_err(|error| Failure::io("waiting for a request's time", &error))?;
-                false
-            }
-            _ = tokio::signal::ctrl_c() => true,
-            never = waiters.run(waiting) => match never {},
-    never = show_progress(&run, length) => match never {},
-        };
+        worked = run.work_off() => {
+            worked.map_err(|error| Failure::io("waiting for a request's time", &error))?;
+            false
+        }
+        _ = tokio::signal::ctrl_c() => true,
+        never = waiters.run(waiting) => match never {},
+        never = show_progress(&run, length) => match never {},
+    };
     Ok(run.end(interrupted))
 }
 

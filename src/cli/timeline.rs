@@ -7,9 +7,10 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, escape};
-use crate::cluster::cell;
+use crate::cluster::{cell, find_member};
 use crate::output;
-use crate::output::Done;
+use crate::output::{Done, Failure};
+use ringfort_base::exit::Exit;
 use ringfort_proto::diagnostics::logline::text;
 
 /// `ringfort timeline`.
@@ -21,9 +22,9 @@ pub struct TimelineArguments {
     /// Up to this time, or so long ago
     #[arg(long)]
     until: Option<String>,
-    /// Only entries about this machine, by its number
+    /// Only entries about this machine, by its name or number
     #[arg(long)]
-    node: Option<u64>,
+    node: Option<String>,
     /// Only of this kind, such as alarm_raised
     #[arg(long)]
     kind: Option<String>,
@@ -37,10 +38,14 @@ pub struct TimelineArguments {
 /// # Errors
 /// Of the node or the way to it.
 pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: bool) -> Done {
+    let node = match &arguments.node {
+        Some(node) => Some(number_of(client, node).await?),
+        None => None,
+    };
     let given = [
         ("since", arguments.since.clone()),
         ("until", arguments.until.clone()),
-        ("node", arguments.node.map(|node| node.to_string())),
+        ("node", node),
         ("kind", arguments.kind.clone()),
         ("limit", arguments.limit.map(|limit| limit.to_string())),
     ];
@@ -67,6 +72,16 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
         output::note(format!("machine {node} does not answer: {}", why.as_str().unwrap_or_default()));
     }
     Ok(())
+}
+
+/// A machine that has left is known only by its number.
+async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
+    if node.parse::<u64>().is_ok() {
+        return Ok(node.to_owned());
+    }
+    let unknown =
+        || Failure::new(Exit::Usage, format!("no machine is named {node}; for one that has left, give its number"));
+    Ok(cell(&find_member(client, node).await?.ok_or_else(unknown)?, "/id"))
 }
 
 fn line(entry: &Value) {

@@ -103,6 +103,16 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
     let shown = command(cluster.dir.path(), &["timeline", "--since", "1h", "--url", &cluster.urls()[1]]);
     let shown = with_token(shown, cluster.token());
     assert!(shown.code == 0 && shown.out.contains("! quorum_at_risk") && shown.out.contains("because n3"), "{shown:?}");
+    a_name_selects_a_machine(&cluster);
+}
+
+fn a_name_selects_a_machine(cluster: &Cluster) {
+    let [named, misspelt] = ["n3", "n33"].map(|node| {
+        let words = ["timeline", "--node", node, "--url", &cluster.urls()[1]];
+        with_token(command(cluster.dir.path(), &words), cluster.token())
+    });
+    assert!(named.code == 0 && named.out.contains("n3"), "{named:?}");
+    assert!(misspelt.code == 64 && misspelt.err.contains("no machine is named n33"), "{misspelt:?}");
 }
 
 fn with_token(mut command: std::process::Command, token: &str) -> crate::support::Ended {
@@ -176,7 +186,13 @@ async fn the_list_outlives_the_node_and_tells_how_each_life_ended() {
     })
     .await;
     assert_eq!(told, ["node_started", "config_reloaded", "node_stopped", "node_started"]);
-    eventually("it is noted that it runs", async || data.join("blackbox/running.json").exists().then_some(())).await;
+    // The list has an entry before the disk has it.
+    eventually("the disk says that it runs", async || {
+        let files = std::fs::read_dir(data.join("blackbox/timeline")).unwrap();
+        let written: String = files.filter_map(|file| std::fs::read_to_string(file.unwrap().path()).ok()).collect();
+        (written.matches("node_started").count() == 2 && data.join("blackbox/running.json").exists()).then_some(())
+    })
+    .await;
     node.kill();
     let node = Node::start(&data).await;
     let crash = eventually("the third life begins", async || {
