@@ -32,6 +32,11 @@ export interface Present<T = unknown> {
   value?: T;
 }
 
+export interface Abortable {
+  /** Once it aborts, a read that fails is not tried again, and throws `Unavailable`. */
+  signal?: AbortSignal;
+}
+
 export interface Presence {
   /** Ends the renewals, and departs at once. */
   leave(): Promise<void>;
@@ -71,9 +76,9 @@ export class Client {
     return this.#nodes.send({ method, target: path, retry, ...(value === undefined ? {} : encode(value)) });
   }
 
-  async get<T = unknown>(bucket: string, key: string): Promise<Entry<T> | undefined> {
+  async get<T = unknown>(bucket: string, key: string, { signal }: Abortable = {}): Promise<Entry<T> | undefined> {
     try {
-      const response = await this.request("GET", target(["kv", bucket, key]));
+      const response = await this.#nodes.send({ method: "GET", target: target(["kv", bucket, key]), retry: "safe", signal });
       const { headers, status } = response;
       const etag = headers.get("ETag") ?? "";
       if (status === 300) return await entryIn(key, etag, (await response.json()) as { siblings: Row[] });
@@ -103,9 +108,10 @@ export class Client {
   }
 
   /** The keys of a range in byte order, with their values. Pages are read as you iterate. */
-  async *scan<T = unknown>(bucket: string, { prefix, from, before, reverse }: Range = {}): AsyncGenerator<Entry<T>> {
+  async *scan<T = unknown>(bucket: string, { prefix, from, before, reverse, signal }: Range & Abortable = {}): AsyncGenerator<Entry<T>> {
     for (let next = {}; ; ) {
-      const response = await this.request("GET", target(["kv", bucket], { prefix, from, before, reverse, values: true, ...next }));
+      const path = target(["kv", bucket], { prefix, from, before, reverse, values: true, ...next });
+      const response = await this.#nodes.send({ method: "GET", target: path, retry: "safe", signal });
       const page = (await response.json()) as Page;
       for (const row of page.keys) if (row.key !== undefined) yield await entryIn<T>(row.key, row.etag, row);
       if (!page.next && !page.next_b64) return;
@@ -131,7 +137,7 @@ export class Client {
     let relistAt = RELIST_AFTER;
     for await (const event of this.watch<T>(bucket, { prefix: topic, values: true, signal })) {
       if (event.kind === "put" && !event.presence && !known.has(event.key)) {
-        const message = "value" in event ? event : await this.#patiently(() => this.get<T>(bucket, event.key), signal);
+        const message = "value" in event ? event : await this.#patiently(() => this.get<T>(bucket, event.key, { signal }), signal);
         known.add(event.key);
         if (message) yield { key: event.key, value: message.value as T };
       }
@@ -139,7 +145,7 @@ export class Client {
       // The whole topic, because a key may be stored after a later one.
       const stored = await this.#patiently(async () => {
         const all = new Map<string, T | undefined>();
-        for await (const { key, value } of this.scan<T>(bucket, { prefix: topic })) all.set(key, known.has(key) ? undefined : value);
+        for await (const { key, value } of this.scan<T>(bucket, { prefix: topic, signal })) all.set(key, known.has(key) ? undefined : value);
         return all;
       }, signal);
       if (!stored) return;
@@ -170,6 +176,7 @@ export class Client {
       target: target(["presence", bucket, id], { ttl: duration(ttl) }),
       retry: "repeat",
       each: Math.min(5000, ttl / 4),
+      signal: left.signal,
       ...(value === undefined ? {} : encode(value)),
     };
     await this.#nodes.send(renewal);
@@ -177,7 +184,9 @@ export class Client {
       for (;;) {
         await sleep(ttl / 3, left.signal);
         if (left.signal.aborted) return;
-        await this.#nodes.send(renewal).catch((error: unknown) => onError?.(error));
+        await this.#nodes.send(renewal).catch((error: unknown) => {
+          if (!left.signal.aborted) onError?.(error);
+        });
       }
     })();
     const leave = async (): Promise<void> => {

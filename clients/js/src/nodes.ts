@@ -14,6 +14,8 @@ export interface Request {
   body?: BodyInit;
   /** Milliseconds for each try. */
   each?: number;
+  /** Once it aborts, the try that is under way is the last one. */
+  signal?: AbortSignal;
 }
 
 interface Probe {
@@ -184,9 +186,9 @@ export class Nodes {
           deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }
         const pause = tries < this.order.length ? 0 : (0.5 + Math.random() / 2) * Math.min(50 * tries, 1000);
-        await sleep(Math.max(0, Math.min(pause, deadline - performance.now())));
+        await sleep(Math.max(0, Math.min(pause, deadline - performance.now())), request.signal);
         // After the pause, because a hidden tab may have slept for long.
-        if (performance.now() >= deadline) {
+        if (performance.now() >= deadline || request.signal?.aborted) {
           const message = `${what}: the last try, at ${url}, ended with: ${reasonOf(cause)}`;
           throw new (isInDoubt ? UnknownOutcome : Unavailable)(message, { cause });
         }

@@ -78,6 +78,27 @@ const cases = {
     await fails(new Client({ url: base, token }).publish("lww", "moved/", 1), Refused);
   },
 
+  async "an abort and a departure end the retries of an outage"({ urls, token }) {
+    const db = new Client({ url: urls, token, discover: false, timeout: 600_000 });
+    const presence = await db.arrive("lww", "gone/1", { ttl: 1000 });
+    const [real, failed, stop] = [globalThis.fetch, new Set(), new AbortController()];
+    globalThis.fetch = (url, init) => {
+      if (init.method !== "PUT" && !url.includes("/v1/kv/")) return real(url, init);
+      failed.add(init.method);
+      return Promise.reject(new TypeError("an outage"));
+    };
+    try {
+      const topic = collect(db.subscribe("lww", "room/", { signal: stop.signal }));
+      await until(() => failed.size === 2);
+      stop.abort();
+      let haveEnded = false;
+      void Promise.all([topic.ended, presence.leave()]).then(() => (haveEnded = true));
+      await until(() => haveEnded);
+    } finally {
+      globalThis.fetch = real;
+    }
+  },
+
   async "a watch, a topic and a presence outlive their node"({ db, urls, token, kill }) {
     const stop = new AbortController();
     const { signal } = stop;
