@@ -83,7 +83,9 @@ async fn a_node_that_holds_anything_stays_and_starts_again() {
     let first = start(dir.path(), "n1").await;
     let made = invite(&first).await;
     type Call<'a> = (&'a str, &'a str, &'a str);
-    let uses: [(&str, &[Call<'_>]); 4] = [
+    let fleet = crate::fleets::definition(&crate::fleets::factory()).to_string();
+    let uses: [(&str, &[Call<'_>]); 5] = [
+        ("fleets", &[("PUT", "/v1/fleets/meters", &fleet)]),
         ("buckets", &[("PUT", "/v1/buckets/b", "{}"), ("DELETE", "/v1/buckets/b", "")]),
         ("tokens", &[("POST", "/v1/tokens", r#"{"name":"t","scopes":["admin"]}"#)]),
         ("users", &[("PUT", "/v1/users/ann", r#"{"password":"a long one of ann's","scopes":["admin"]}"#)]),
@@ -92,7 +94,7 @@ async fn a_node_that_holds_anything_stays_and_starts_again() {
     for (name, requests) in uses {
         let mut node = start(dir.path(), name).await;
         for (method, path, body) in requests {
-            let reply = call(&node.owner(), method, path, &[], *body).await;
+            let reply = call(&node.owner(), method, path, &[], (*body).to_owned()).await;
             assert!(reply.status < 300, "{reply:?}");
         }
         if requests.is_empty() {

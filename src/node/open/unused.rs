@@ -118,6 +118,7 @@ fn use_of(state: &State) -> Option<&'static str> {
         (state.next_bucket > 1, "it has or had buckets"),
         (!state.users.is_empty(), "it has users"),
         (!state.tokens.is_empty(), "it has tokens"),
+        (!state.sections.fleets.is_empty(), "it has fleets"),
         (!state.invites.is_empty(), "it has invites"),
     ];
     uses.into_iter().find_map(|(is_so, words)| is_so.then_some(words))
