@@ -260,37 +260,47 @@ pub(crate) fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
     })
 }
 
-/// Brings fleets back. Returns those that are here already with keys; their definition stays, and they get the blocks too.
+/// The commands that bring fleets back, and the fleets that are here already with keys. Their definition stays, and they get
+/// the blocks too.
+fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
+    let (mut commands, mut kept) = (Vec::new(), Vec::new());
+    for lines in saved.chunk_by(|one, next| one.name == next.name) {
+        let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
+        let definition = definition.parse()?;
+        let known = state.fleet(name).ok().filter(|known| !known.definition.keys.is_empty());
+        let put = |definition| FleetCommand::Put { name: name.clone(), definition };
+        // The keys come last, so that a blocked device is at no time let in.
+        if known.is_none() {
+            commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
+        }
+        commands.extend(lines.iter().map(|line| FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }));
+        match known {
+            None => commands.push(put(definition)),
+            Some(known) => kept.extend((*known.definition != definition).then(|| format!("fleet {name}"))),
+        }
+    }
+    Ok((commands, kept))
+}
+
+/// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are here.
+pub(crate) fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
+    let mut copy = state.clone();
+    for command in plan_restore(state, saved)?.0 {
+        copy.apply(Command::Fleet(command))?;
+    }
+    Ok(())
+}
+
+/// Brings fleets back. Returns those whose definition stays as it is here.
 pub(crate) async fn restore(
     control: &Control,
     caller: &Caller,
-    saved: Vec<SavedFleet>,
+    saved: &[SavedFleet],
 ) -> Result<Vec<String>, NodeError> {
-    let order = async |command| {
+    let (commands, kept) = plan_restore(&control.state(), saved)?;
+    for command in commands {
         control.recheck(caller)?;
-        control.order(caller, Command::Fleet(command)).await
-    };
-    let mut kept = Vec::new();
-    for lines in saved.chunk_by(|one, next| one.name == next.name) {
-        let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
-        let (definition, known) =
-            (definition.parse()?, control.state().fleet(name).ok().map(|it| it.definition.clone()));
-        let known = known.filter(|known| !known.keys.is_empty());
-        // The keys come last, so that a blocked device is at no time let in.
-        if known.is_none() {
-            order(FleetCommand::Put {
-                name: name.clone(),
-                definition: Definition { keys: Vec::new(), ..definition.clone() },
-            })
-            .await?;
-        }
-        for line in lines {
-            order(FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }).await?;
-        }
-        match known {
-            None => drop(order(FleetCommand::Put { name: name.clone(), definition }).await?),
-            Some(known) => kept.extend((*known != definition).then(|| format!("fleet {name}"))),
-        }
+        control.order(caller, Command::Fleet(command)).await?;
     }
     Ok(kept)
 }

@@ -177,6 +177,10 @@ impl Backups {
             let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
             return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
+        if options.bucket.is_none() {
+            let fits = manage::check_restore(&self.control.state(), &contents.fleets);
+            fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
+        }
         let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
         let what = format!("restores a backup of {}", contents.made());
         let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
@@ -353,7 +357,7 @@ impl Backups {
         (access, fleets): (Access, Vec<SavedFleet>),
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
+        report.kept.extend(manage::restore(&self.control, caller, &fleets).await?);
         let here = self.control.state();
         for (name, user) in access.users {
             self.control.recheck(caller)?;
