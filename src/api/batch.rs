@@ -207,7 +207,7 @@ pub async fn batch(
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
     if let Some(bearer) = gate::bearer(&parts.headers).filter(|_| caller.device.is_some()) {
-        node.fleets().charge(bearer, ops.len().saturating_sub(1));
+        node.fleets().admit_batch(bearer, ops.len()).map_err(|why| gate::shut_out(&node, why, caller.from))?;
     }
     let room = AtomicUsize::new(BATCH_ANSWER_BYTES_MAX);
     let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &room))).await;

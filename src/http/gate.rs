@@ -144,6 +144,8 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let entrance = admit(&gate.node, &mut request, route).await;
         let admitted = entrance.is_ok();
+        // A wait that the node chooses is no latency.
+        let mut waited = if entrance.as_ref().is_err_and(is_too_fast) { TOO_FAST_PAUSE } else { Duration::ZERO };
         let asked = Asked::of(route, &request, from);
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
@@ -152,7 +154,6 @@ impl Gate {
             }
             Err(problem) => Err(problem),
         };
-        let mut waited = Duration::ZERO;
         let mut response = match slot {
             Ok(slot) => {
                 let credential = request.extensions().get().and_then(Caller::credential);
@@ -195,6 +196,10 @@ enum Entrance {
     Counted,
 }
 
+fn is_too_fast(problem: &Problem) -> bool {
+    problem.status == StatusCode::TOO_MANY_REQUESTS
+}
+
 /// Lets a caller in who may. Probes need no place: a node that is busy is not dead.
 async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entrance, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
@@ -205,7 +210,7 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
     let on_loopback = peer.is_some_and(Peer::is_loopback);
     let need = if route.need == Need::Metrics && on_loopback { Need::Nothing } else { route.need };
     let caller = match identify(node, request, peer, need) {
-        Err(problem) if problem.status == StatusCode::TOO_MANY_REQUESTS => {
+        Err(problem) if is_too_fast(&problem) => {
             Box::pin(tokio::time::sleep(TOO_FAST_PAUSE)).await;
             return Err(problem);
         }
@@ -311,7 +316,9 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
     unauthorized(detail)
 }
 
-fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
+/// The answer to a device that is not let in.
+#[must_use]
+pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
     match why {
         ShutOut::Invalid(why) => {
             node.refusals().note_token(TokenRefusal::Unknown, from);
@@ -320,10 +327,10 @@ fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
         ShutOut::Blocked => {
             Problem::new(StatusCode::UNAUTHORIZED, "device_blocked", "an admin has blocked this device")
         }
-        ShutOut::TooFast { rate } => {
+        ShutOut::TooFast { rate, wait_s } => {
             let detail = format!("this device may send {rate} requests a second; nothing was changed");
             Problem {
-                retry_after_s: Some(1),
+                retry_after_s: wait_s.try_into().ok(),
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail)
             }
         }

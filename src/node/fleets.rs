@@ -50,6 +50,7 @@ pub enum ShutOut {
     Blocked,
     TooFast {
         rate: u32,
+        wait_s: u64,
     },
 }
 
@@ -97,17 +98,19 @@ impl Fleets {
             Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
         })?;
         let rate = checked.device.definition.rate;
-        if !checked.pace.lock().admit(rate, now_us()) {
-            return Err(ShutOut::TooFast { rate });
-        }
+        checked.pace.lock().admit(1, rate, now_us()).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })?;
         Ok(Caller { from, ..checked.caller.clone() })
     }
 
-    /// Counts further operations of a request that was let in.
-    pub fn charge(&self, bearer: &str, operations: usize) {
-        if let Some(checked) = self.remembered(&checksum::sha256(&[bearer.as_bytes()])) {
-            checked.pace.lock().charge(operations as u64, checked.device.definition.rate, now_us());
-        }
+    /// Counts a request that was let in as so many operations instead of one.
+    ///
+    /// # Errors
+    /// Other requests have used up the device's rate since.
+    pub fn admit_batch(&self, bearer: &str, operations: usize) -> Result<(), ShutOut> {
+        let Some(checked) = self.remembered(&checksum::sha256(&[bearer.as_bytes()])) else { return Ok(()) };
+        let (rate, mut pace) = (checked.device.definition.rate, checked.pace.lock());
+        pace.refund(rate);
+        pace.admit(operations.max(1) as u64, rate, now_us()).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
     }
 
     fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {

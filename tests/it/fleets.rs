@@ -1,6 +1,8 @@
 //! Devices with tokens of their own: who gets in, what each reaches, and how one is shut out.
 
 use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use ringfort::cli::client::{Client, escape};
@@ -274,11 +276,27 @@ async fn a_key_is_rotated_and_a_device_in_a_tight_loop_is_slowed_alone() {
     assert_eq!((slowed.problem(), slowed.header("retry-after")), ((429, "too_many_requests".to_owned()), Some("1")));
     let other = device(&node, &new, "m2").await;
     let batch = json!({ "ops": vec![json!({ "op": "delete", "bucket": "readings", "key": "m2/k" }); 200] });
-    assert_eq!(
-        [ask(&other, "POST", "batch", batch).await.status, write(&other, "m2").await.status],
-        [200, 429],
-        "each operation counts"
+    // The bodies follow only when the node has let both requests in.
+    let (body, token) = (batch.to_string(), new.token("meters", "m2", None).unwrap());
+    let head = format!(
+        "POST /v1/batch HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\nexpect: 100-continue\r\n\
+         connection: close\r\ncontent-length: {}\r\n\r\n",
+        body.len()
     );
+    let address = node.url().await.replace("http://", "");
+    let let_in = [(); 2].map(|()| {
+        let mut stream = TcpStream::connect(&address).unwrap();
+        stream.write_all(head.as_bytes()).unwrap();
+        stream.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
+        stream
+    });
+    let statuses = let_in.map(|mut stream| {
+        stream.write_all(body.as_bytes()).unwrap();
+        io::read_to_string(stream).unwrap().split(' ').nth(1).unwrap().to_owned()
+    });
+    assert_eq!(statuses, ["200", "429"]);
+    let wait_s = write(&other, "m2").await.header("retry-after").unwrap().parse::<u64>().unwrap();
+    assert!((30..=96).contains(&wait_s), "each operation counts: {wait_s}");
     eventually("it may go on", async || (write(&of_new, "m1").await.status == 200).then_some(())).await;
 }
 
@@ -309,7 +327,8 @@ async fn a_load_run_acts_as_a_fleet_over_https_within_the_configured_connections
         waited["waiting"]["served"] == 20 && waited["waiting"]["answered"] != 0 && waited["waiting"]["retries"] == 0,
         "{waited}"
     );
-    assert_ne!(load(&["--waiting", "60", "--rate", "1", "--seconds", "4"])["waiting"]["retries"], 0);
+    // A run ends with its last request, which this seed puts near the end of the time.
+    assert_ne!(load(&["--waiting", "60", "--rate", "1", "--seconds", "4", "--seed", "1"])["waiting"]["retries"], 0);
     assert_eq!(get(&node, "/v1/fleets").await["fleets"], json!([]));
 }
 
@@ -329,8 +348,18 @@ async fn a_backup_with_a_fleet_and_a_setting_is_restored_as_it_was_written() {
     const METER_8: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJFZERTQSJ9.eyJpc3MiOiJtZXRlcnMiLCJzdWIiOiJtZXRlci04In0.7fpHynH5cRZh9V8DHew_5zzX7e970v-HRTb-7CW4ISUNeI6BL7xPiqUAU9VsKHVSP2bEAVXxzUL-r1U92XZ7CA";
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let restored =
-        call(&node.owner(), "POST", "/v1/restore", &[], &include_bytes!("../fixtures/backup-2-fleet.gz")[..]).await;
+    let restore = async || {
+        call(&node.owner(), "POST", "/v1/restore", &[], &include_bytes!("../fixtures/backup-2-fleet.gz")[..]).await
+    };
+    let clashing = json!({ "keys": definition(&factory())["keys"], "read": ["config/shared/"] });
+    assert_eq!(ask(&node.owner(), "PUT", "fleets/others", clashing).await.status, 201);
+    let refused = restore().await;
+    assert!(refused.status == 422 && refused.text().contains("could reach `config/shared/`"), "{refused:?}");
+    assert_eq!(refused.text().matches("nothing was changed").count(), 1, "{refused:?}");
+    assert_eq!(get(&node, "/v1/buckets").await["buckets"], json!([]));
+    assert!(ask(&node.owner(), "DELETE", "fleets/others", Value::Null).await.status < 300);
+
+    let restored = restore().await;
     assert_eq!(restored.status, 200, "{restored:?}");
     let url = node.url().await;
     let read = async |token| call(&client(&url, Some(token)), "GET", "/v1/kv/config/meter-7/interval", &[], "").await;

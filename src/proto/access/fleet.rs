@@ -229,19 +229,27 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Counts a request if the device is within its rate. A refused one costs nothing.
-    pub fn admit(&mut self, rate: u32, now_us: u64) -> bool {
-        let is_within = self.paid_until_us < now_us + BURST_US;
-        if is_within {
-            self.charge(1, rate, now_us);
+    /// Counts requests if the device is within its rate. Refused ones cost nothing. Many at once may overdraw the burst, or a
+    /// large batch could never pass.
+    ///
+    /// # Errors
+    /// The seconds until the device is within its rate again.
+    pub fn admit(&mut self, requests: u64, rate: u32, now_us: u64) -> Result<(), u64> {
+        if let Some(over_us) = self.paid_until_us.checked_sub(now_us + BURST_US) {
+            return Err(over_us / 1_000_000 + 1);
         }
-        is_within
+        self.paid_until_us = self.paid_until_us.max(now_us) + cost_us(requests, rate);
+        Ok(())
     }
 
-    /// Counts work that is done already, such as the operations of a batch.
-    pub fn charge(&mut self, requests: u64, rate: u32, now_us: u64) {
-        self.paid_until_us = self.paid_until_us.max(now_us) + requests * 1_000_000 / u64::from(rate.max(1));
+    /// Takes back one request that was admitted.
+    pub fn refund(&mut self, rate: u32) {
+        self.paid_until_us = self.paid_until_us.saturating_sub(cost_us(1, rate));
     }
+}
+
+fn cost_us(requests: u64, rate: u32) -> u64 {
+    requests * 1_000_000 / u64::from(rate.max(1))
 }
 
 #[cfg(test)]
@@ -300,7 +308,8 @@ mod tests {
     #[test]
     fn a_device_gets_its_burst_and_then_its_rate() {
         let mut pace = Pace::default();
-        let mut admitted = |second: u64| (0..10_000).filter(|n| pace.admit(100, second * 1_000_000 + n * 100)).count();
+        let mut admitted =
+            |second: u64| (0..10_000).filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok()).count();
         assert_eq!([admitted(1), admitted(2), admitted(3), admitted(100)], [600, 100, 100, 600]);
     }
 }
