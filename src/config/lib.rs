@@ -76,7 +76,7 @@ const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
 /// Before the name of every variable.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
 /// Variables of ours that are not configuration of a node.
-const OTHER_VARIABLES: [&str; 18] = [
+const OTHER_VARIABLES: [&str; 19] = [
     "RINGFORT_URL",
     "RINGFORT_TOKEN",
     "RINGFORT_CA",
@@ -91,6 +91,7 @@ const OTHER_VARIABLES: [&str; 18] = [
     "RINGFORT_TEST_CUT_FILE",
     "RINGFORT_TEST_RELEASE",
     "RINGFORT_TEST_PROBATION",
+    "RINGFORT_TEST_SMALL_CACHES",
     "RINGFORT_LAUNCHED_BY",
     "RINGFORT_LISTENERS",
     "RINGFORT_INSTALLED",

@@ -21,6 +21,7 @@ use parking_lot::{Condvar, Mutex};
 use ringfort_base::cgroup;
 
 use super::settings;
+use crate::cache_size;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
 use crate::index::levels::Levels;
@@ -96,7 +97,7 @@ impl FjallIndex {
         let guard = Arc::new(Guard::new(dir));
         let filter: Arc<dyn Factory> = guard.clone();
         let database = Database::builder(dir)
-            .cache_size(settings::cache_bytes(cgroup::memory_total()))
+            .cache_size(cache_size::scaled(settings::cache_bytes(cgroup::memory_total())))
             .worker_threads_unchecked(0)
             .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .manual_journal_persist(true)
@@ -201,7 +202,7 @@ impl Index for FjallIndex {
                 None => tree.remove(change.place, number),
             };
             supervisor.snapshot_tracker.publish(number);
-            if tree.active_memtable().size() >= INDEX_MEMTABLE_BYTES {
+            if tree.active_memtable().size() >= cache_size::scaled(INDEX_MEMTABLE_BYTES) {
                 self.seal();
                 self.await_tables()?;
             }

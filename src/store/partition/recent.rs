@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
+use crate::cache_size;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -27,7 +28,7 @@ pub(super) struct Recent(Cache<IndexKey, Arc<Object>, Size>);
 
 impl Default for Recent {
     fn default() -> Self {
-        Self(Cache::with_weighter(8, (RECENT_BYTES / PARTITIONS) as u64, Size))
+        Self(Cache::with_weighter(8, cache_size::scaled((RECENT_BYTES / PARTITIONS) as u64), Size))
     }
 }
 

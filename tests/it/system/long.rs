@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::time;
-use ringfort::cli::client::{Client, full};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -17,7 +16,6 @@ use super::{EXAMPLES, pid, program, sql};
 use crate::machines::Machines;
 use crate::support::{Node, call, ended, eventually, spawn_logged};
 use crate::update::{release, trusted};
-use crate::wire::Random;
 
 const PROGRAMS: [&str; 7] = ["meters", "office", "gateway-1", "gateway-2", "gateway-3", "biller-1", "biller-2"];
 /// Longer than the patience of the programs, so that others take over.
@@ -80,6 +78,7 @@ impl Site {
             ("RINGFORT_IMPORT_DIR", &format!("{EXAMPLES}/metering")),
             ("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()),
             ("RINGFORT_TEST_CUT_FILE", drill.to_str().unwrap()),
+            ("RINGFORT_TEST_SMALL_CACHES", "1"),
         ];
         let (space, url) = (self.net.space(number), self.url(number));
         let words = [&["--name", &name, "--listen", &url], more].concat();
@@ -213,29 +212,15 @@ impl Site {
         .await;
     }
 
+    /// Without the pages of the programs' files, which the kernel reads and drops as it likes.
     async fn resident_mib(&self) -> [(&'static str, f64); 4] {
         let mib = |pid: u64| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once("VmRSS:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
+            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
         };
         let of = |name| (name, mib(self.programs[name].id().into()));
         let worker = self.nodes[0].status().await["worker_pid"].as_u64().unwrap();
         [("n1", mib(worker)), of("meters"), of("gateway-1"), of("biller-1")]
-    }
-}
-
-/// Overwrites and reads 64 MiB for ever. The meters alone would take hours to fill a node's caches and memtables, and until
-/// then that growth looks like a leak.
-async fn fill_caches(node: Client) {
-    const KEYS: u64 = 4096;
-    let mut random = Random(41);
-    call(&node, "PUT", "/v1/buckets/ballast", &[], "{}").await;
-    for round in 0_u64.. {
-        let value: Vec<u8> = (0..2048).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
-        let [write, read] = [round % KEYS, random.below(KEYS)].map(|key| format!("/v1/kv/ballast/{key}"));
-        let _may_fail = node.send(Method::PUT, &write, &[], full(value)).await.is_ok();
-        let _may_fail = node.send(Method::GET, &read, &[], full("")).await.is_ok();
-        sleep(Duration::from_millis(if round < KEYS { 0 } else { 30 })).await;
     }
 }
 
@@ -266,7 +251,6 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
     site.until("/v1/update", |view| view["update"]["state"] == "complete").await;
     eprintln!("{:.0?}: n4 has joined, and all four run the next release", began.elapsed());
 
-    let ballast = tokio::spawn(fill_caches(site.nodes[0].owner()));
     let mut memory = Vec::new();
     for (step, fault) in FAULTS.into_iter().cycle().enumerate() {
         if began.elapsed() > Duration::from_secs(60 * minutes) && step >= FAULTS.len() {
@@ -276,9 +260,8 @@ async fn under_faults_each_confirmed_reading_is_billed_once_at_its_tariff_and_me
         site.suffer(fault, step % 4 + 1).await;
         site.recovers().await;
         memory.push(site.resident_mib().await);
-        eprintln!("{:.0?}: {fault:?}, machine {}; MiB: {:.0?}", began.elapsed(), step % 4 + 1, memory[step]);
+        eprintln!("{:.0?}: {fault:?}, machine {}; MiB: {:.1?}", began.elapsed(), step % 4 + 1, memory[step]);
     }
-    assert!(!ballast.is_finished());
     let checked = ended(site.role(&["check"]));
     eprintln!("{} faults. {}", memory.len(), checked.out);
     assert_eq!(checked.code, 0, "{checked:?}");
