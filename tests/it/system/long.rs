@@ -212,11 +212,10 @@ impl Site {
         .await;
     }
 
-    /// Without the pages of the programs' files, which the kernel reads and drops as it likes.
     async fn resident_mib(&self) -> [(&'static str, f64); 4] {
         let mib = |pid: u64| {
             let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-            status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
+            status.split_once("VmRSS:").unwrap().1.split_whitespace().next().unwrap().parse::<f64>().unwrap() / 1024.0
         };
         let of = |name| (name, mib(self.programs[name].id().into()));
         let worker = self.nodes[0].status().await["worker_pid"].as_u64().unwrap();
