@@ -377,6 +377,8 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let third = Node::start_saying(&third.data, &[], &at_home).await;
     third_is_up(&[&nodes[0], &nodes[1], &third], |addresses| *addresses == json!([home])).await;
     for node in [&nodes[0], &nodes[1], &third] {
-        assert_eq!(call(&node.owner(), "PUT", "/v1/kv/b/after", &[], "value").await.status, 200);
+        // Gossip shows a machine as up before its connections for requests are back.
+        let put = async || call(&node.owner(), "PUT", "/v1/kv/b/after", &[], "value").await;
+        eventually("a write through each", async || (put().await.status == 200).then_some(())).await;
     }
 }

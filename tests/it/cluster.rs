@@ -184,13 +184,13 @@ struct Devices {
 }
 
 impl Devices {
-    fn begin(cluster: &Cluster, count: usize, victim: usize) -> Self {
+    fn begin(cluster: &Cluster, count: usize, victim: usize, timeout: Duration) -> Self {
         let (stop, at_victim, done) = <(Arc<AtomicBool>, Arc<AtomicUsize>, Arc<AtomicUsize>)>::default();
         let (urls, token) = (cluster.urls(), cluster.token().to_owned());
         let device = |number: usize| {
             let clients: Vec<Client> = urls.iter().map(|url| client(url, Some(&token))).collect();
             let (stop, at_victim, done) = (Arc::clone(&stop), Arc::clone(&at_victim), Arc::clone(&done));
-            tokio::spawn(async move { write_on(number, &clients, victim, &stop, &at_victim, &done).await })
+            tokio::spawn(async move { write_on(number, (&clients, timeout), victim, &stop, &at_victim, &done).await })
         };
         let tasks = (0..count).map(device).collect();
         Self { stop, at_victim, done, tasks }
@@ -231,7 +231,7 @@ async fn told_by(mut answer: Answer) -> String {
 
 async fn write_on(
     number: usize,
-    clients: &[Client],
+    (clients, timeout): (&[Client], Duration),
     victim: usize,
     stop: &AtomicBool,
     at_victim: &AtomicUsize,
@@ -249,7 +249,7 @@ async fn write_on(
             let name = [("idempotency-key", key.as_str()), ("content-type", "text/plain")];
             let path = format!("/v1/kv/t/{key}");
             let asked = clients[at].send(Method::PUT, &path, &name, full(value.clone()));
-            let (sent, answer) = (Instant::now(), tokio::time::timeout(OP_TIMEOUT, asked).await);
+            let (sent, answer) = (Instant::now(), tokio::time::timeout(timeout, asked).await);
             at_victim.fetch_sub(usize::from(at == victim), Ordering::Relaxed);
             let refusal = match answer {
                 Ok(Ok(answer)) if answer.head.status == 200 => break,
@@ -391,7 +391,7 @@ async fn a_killed_node_costs_its_devices_one_timeout_and_no_acked_write() {
     cluster.bucket("t", json!({ "n": 3 })).await;
     for round in 0..rounds() {
         let victim = round % 3;
-        let devices = Devices::begin(&cluster, 64, victim);
+        let devices = Devices::begin(&cluster, 64, victim, OP_TIMEOUT);
         devices.after(500).await;
         devices.victim_is_asked().await;
         cluster.signal(victim, Signal::KILL);
@@ -413,7 +413,7 @@ async fn a_frozen_node_costs_its_devices_one_timeout_and_applies_nothing_twice_w
     cluster.bucket("t", json!({ "n": 3 })).await;
     for round in 0..rounds() {
         let victim = round % 3;
-        let devices = Devices::begin(&cluster, 64, victim);
+        let devices = Devices::begin(&cluster, 64, victim, OP_TIMEOUT);
         devices.after(300).await;
         devices.victim_is_asked().await;
         cluster.signal(victim, Signal::STOP);
@@ -435,7 +435,7 @@ async fn a_frozen_node_costs_its_devices_one_timeout_and_applies_nothing_twice_w
 async fn nodes_that_are_restarted_in_turn_fail_no_request_that_is_tried_once_elsewhere() {
     let mut cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "n": 3 })).await;
-    let devices = Devices::begin(&cluster, 16, 0);
+    let devices = Devices::begin(&cluster, 16, 0, at_most(OP_TIMEOUT));
     for _ in 0..rounds() {
         for node in 0..3 {
             devices.after(200).await;

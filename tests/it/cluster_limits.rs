@@ -283,7 +283,9 @@ async fn a_node_that_a_limit_holds_back_says_so_and_which_limit() {
     let told = eventually("another node is told", async || {
         let all = cluster.client(0).ask(hyper::Method::GET, "/v1/alarms").await.ok()?;
         let all = all["alarms"].as_array()?.clone();
-        all.into_iter().find(|it| it["alarm"]["code"] == "starved" && it["alarm"]["node"] == 3)
+        // The alarm has other words while only gossip tells of it, or while the load of the host is the larger cause.
+        let names_limit = |it: &Value| it["alarm"]["cause"].to_string().contains("may use only");
+        all.into_iter().find(|it| it["alarm"]["code"] == "starved" && it["alarm"]["node"] == 3 && names_limit(it))
     })
     .await;
     devices.iter().for_each(tokio::task::JoinHandle::abort);

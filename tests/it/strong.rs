@@ -263,6 +263,11 @@ async fn a_majority_knows_what_one_of_it_missed_and_a_minority_changes_nothing()
     cluster.cut("");
     assert_eq!(eventually("a list", async || list(&c, "s").await).await, ["changed", "new", "same"]);
     let rows = [("changed", 2), ("new", 2), ("same", 1)].map(|(key, value)| json!({ "key": key, "value": value }));
+    // Exports use the bulk lane, which each node dials by itself.
+    for client in [&c, &b] {
+        let ask = async || call(client, "GET", "/v1/buckets/s/export", &[], "").await;
+        eventually("an export", async || (ask().await.status == 200).then_some(())).await;
+    }
     assert_eq!((export(&c, "s").await, export(&b, "s").await), (rows.to_vec(), rows.to_vec()));
 
     kill(&cluster, 1).await;

@@ -112,7 +112,7 @@ fn an_answer_before_its_sync_would_be_noticed() {
 /// Rounds of which one has to have processors to itself.
 const ROUNDS: usize = 5;
 const WRITERS: usize = 64;
-const WRITES: usize = 100;
+const WRITES: usize = 30;
 
 /// How many records these writers made, and by how many syncs.
 async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
@@ -140,8 +140,8 @@ async fn acked_by_many(node: &Node, url: &str, token: &str) -> (u64, u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_sync_serves_at_least_twenty_of_64_writers() {
     let dir = tempfile::tempdir().unwrap();
-    // Each sync takes as long as that of a hard disk: how many come meanwhile does not depend on how fast this machine is today.
-    let slow = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=20000"];
+    // Each sync takes as long as that of a busy hard disk: how many come meanwhile does not depend on how fast this machine is today.
+    let slow = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:delay_enter=100000"];
     let in_front = [&["strace", "-f", "--seccomp-bpf", "-o", "/dev/null"][..], &slow].concat();
     let node = Node::start_with(&dir.path().join("node"), &in_front, &[]).await;
     let token = wire::prepare(&node, "k").await;

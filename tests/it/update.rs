@@ -75,7 +75,9 @@ async fn a_machine_is_updated_and_goes_back_without_refusing_a_connection() {
     let (stop, mut stopped) = tokio::sync::oneshot::channel::<()>();
     let asking = tokio::spawn(async move {
         let (mut answered, mut failed) = (0, Vec::new());
-        while stopped.try_recv().is_err() {
+        let mut is_stopped = false;
+        while !is_stopped || (answered <= 100 && failed.is_empty()) {
+            is_stopped |= stopped.try_recv().is_ok();
             // As a device does: a connection that breaks off is made anew, once.
             let ask = async || client.send(Method::GET, "/v1/kv/b/k", &[], full("")).await;
             let mut answer = ask().await;

@@ -1,6 +1,8 @@
 //! Restores that devices write into, that are interrupted, and whose file has changed on its way.
 
+use std::cell::Cell;
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use hyper::Method;
 use ringfort::cli::client::{Answer, Client};
@@ -9,7 +11,7 @@ use serde_json::json;
 
 use super::{ask, fill, values};
 use crate::cluster::Cluster;
-use crate::support::{Node, client, eventually, send};
+use crate::support::{Node, Reply, client, eventually, send};
 
 /// Enough that a restore outlasts the few requests that interrupt it.
 const ROWS: usize = 30_000;
@@ -67,11 +69,7 @@ async fn a_restore_whose_machine_dies_is_finished_on_another_and_keeps_acknowled
     assert_eq!(import.problem(), (503, "restoring".into()));
     assert_eq!(ask(&admin, "GET", "/v1/buckets", "").await.json()["buckets"].as_array().unwrap().len(), 2);
 
-    let write = eventually("an acknowledged write", async || {
-        assert_ne!(ask(&device, "GET", LAST, "").await.status, 404);
-        (ask(&device, "PUT", LAST, "2").await.status == 200).then_some(())
-    });
-    let (report, ()) = tokio::join!(ask(&admin, "POST", "/v1/restore", file), write);
+    let report = restore_while_a_device_writes(&admin, &device, file).await;
     assert_eq!((&report.json()["stored"], &report.json()["tokens"]), (&json!(ROWS), &json!(1)), "{report:?}");
     assert_eq!(ask(&device, "GET", LAST, "").await.text(), "2");
     assert_eq!(values(&admin, "meters").await.len(), ROWS);
@@ -138,4 +136,29 @@ async fn a_backup_that_was_unpacked_or_compressed_again_gives_the_same_values() 
     }
     let all_into_one = ask(&owner, "POST", "/v1/restore?as=one", file).await;
     assert!(all_into_one.status == 422 && all_into_one.text().contains("needs the bucket"), "{all_into_one:?}");
+}
+
+/// Returns when the restore has ended and the device has written [`LAST`], which it never finds absent.
+async fn restore_while_a_device_writes(admin: &Client, device: &Client, file: Vec<u8>) -> Reply {
+    let has_ended = Cell::new(false);
+    let restore = async {
+        let report = ask(admin, "POST", "/v1/restore", file).await;
+        has_ended.set(true);
+        report
+    };
+    let write = async || {
+        assert_ne!(ask(device, "GET", LAST, "").await.status, 404);
+        (ask(device, "PUT", LAST, "2").await.status == 200).then_some(())
+    };
+    // The bucket opens at the end of the restore, which may take longer than `eventually` waits.
+    let writes = async {
+        while !has_ended.get() {
+            if write().await.is_some() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        eventually("an acknowledged write", write).await;
+    };
+    tokio::join!(restore, writes).0
 }
