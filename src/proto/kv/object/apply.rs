@@ -93,6 +93,8 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     if siblings.len() >= SIBLINGS_MAX {
         return Outcome::Refused(Refusal::TooManySiblings);
     }
+    // A push would reserve room for four, and an import has a hundred thousand objects in memory.
+    siblings.reserve_exact(1);
     siblings.push(written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms)));
     siblings.sort_by_key(|sibling| sibling.dot);
     let mut context = old.context.clone();
