@@ -236,8 +236,8 @@ impl Write {
         if std::mem::take(&mut self.stale) {
             return self.todo.push_back(Effect::Refresh);
         }
-        // Whoever refused may be there again before the deadline; but nobody waits where nobody is left to answer.
-        if self.asked.is_empty() {
+        // The write waits only for an answer, or for the newer rules under which an owner that is ahead will take it.
+        if self.asked.is_empty() && self.refused_as_stale.is_empty() {
             self.answer(Answer::Unknown { acked_by: self.held.to_vec() });
         }
     }

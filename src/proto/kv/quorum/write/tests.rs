@@ -104,6 +104,33 @@ fn a_stale_write_begins_again_under_the_newer_rules_and_keeps_what_is_held() {
 }
 
 #[test]
+fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answered() {
+    // The cluster grows from node 2 to three nodes, and node 2 has the next layout first.
+    let waiting = || {
+        let mut write = begun(vec![rule([2], 1), rule(1..=3, 2)], None);
+        let _asked = effects(&mut write);
+        write.handle(NodeId(2), Input::Stale, 1);
+        write.handle(NodeId(1), HELD, 2);
+        write.handle(NodeId(3), HELD, 2);
+        assert_eq!(effects(&mut write), [Effect::Refresh]);
+        write
+    };
+    let mut write = waiting();
+    write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
+    assert_eq!(asked(&effects(&mut write)), [2, 3]);
+    write.handle(NodeId(2), HELD, 4);
+    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 2]) })]);
+
+    let mut write = waiting();
+    write.handle_timeout(SILENT_MS);
+    assert_eq!(effects(&mut write), []);
+    write.handle_timeout(DEADLINE);
+    let answer = Effect::Answer(Answer::Unknown { acked_by: nodes([1, 3]) });
+    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(2) }, answer]);
+    assert!(write.is_done());
+}
+
+#[test]
 fn an_owner_that_held_it_in_an_older_epoch_is_asked_again() {
     let mut write = begun(vec![rule(1..=3, 2)], None);
     let _asked = effects(&mut write);
