@@ -4,6 +4,9 @@
 //! An owner confirms receipt at once. If it stays silent or uses half of the remaining time, the next owner gets the
 //! write. The operation id stays the same, which reveals the duplicate if both apply it. Two adds to a counter would
 //! both count, so a write to a map is forwarded [`Forward::once`].
+//!
+//! An owner that was passed over may only be slow, and its result still counts. So the forward waits a while for it when
+//! no other owner is left.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +16,8 @@ use crate::mutant::Mutant;
 
 /// How long an owner may take to say that it has received a forward: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
+/// A forward waits at least this long before it gives up on slow owners: as long as a write waits for a silent owner.
+const PATIENCE_MS: u64 = 1_000;
 
 /// What comes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +54,9 @@ pub struct Forward {
     perhaps_done: bool,
     /// The owner that was asked last has taken it.
     received: bool,
+    /// An owner has not answered in time, and may still send its result.
+    is_overdue: bool,
+    patient_until_ms: u64,
     deadline_ms: u64,
     next_at_ms: u64,
     todo: Option<Effect>,
@@ -65,6 +73,8 @@ impl Forward {
             asked: 0,
             perhaps_done: false,
             received: false,
+            is_overdue: false,
+            patient_until_ms: deadline_ms.min(now_ms + PATIENCE_MS),
             deadline_ms,
             next_at_ms: deadline_ms,
             todo: None,
@@ -84,15 +94,16 @@ impl Forward {
     fn ask_next(&mut self, now_ms: u64) {
         let may_ask = now_ms < self.deadline_ms && !(self.is_once && self.perhaps_done);
         let owner = self.owners.get(self.asked).copied().filter(|_| may_ask);
-        self.todo = Some(match owner {
+        match owner {
             Some(owner) => {
                 self.asked += 1;
                 self.received = false;
                 self.next_at_ms = self.deadline_ms.min(now_ms + RECEIVED_MS);
-                Effect::Ask(owner)
+                self.todo = Some(Effect::Ask(owner));
             }
-            None => return self.give_up(),
-        });
+            None if self.is_overdue && now_ms < self.patient_until_ms => self.next_at_ms = self.patient_until_ms,
+            None => self.give_up(),
+        }
     }
 
     fn give_up(&mut self) {
@@ -140,7 +151,7 @@ impl Forward {
     /// Time has passed.
     pub fn handle_timeout(&mut self, now_ms: u64) {
         if self.poll_timeout().is_some_and(|at_ms| now_ms >= at_ms) {
-            self.perhaps_done = true;
+            (self.perhaps_done, self.is_overdue) = (true, true);
             self.ask_next(now_ms);
         }
     }
@@ -165,8 +176,27 @@ mod tests {
         forward.handle(A, Input::NotDone, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
         forward.handle(B, Input::NotDone, 120);
+        assert_eq!(forward.poll_effect(), None, "the result of A may still come");
+        forward.handle_timeout(1000);
         assert_eq!(forward.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
         assert_eq!(forward.poll_timeout(), None);
+    }
+
+    #[test]
+    fn a_slow_owner_gets_a_second_if_no_other_owner_is_left() {
+        let late = || {
+            let mut forward = Forward::new(vec![A], 0, 10_000);
+            assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
+            forward.handle_timeout(RECEIVED_MS);
+            assert_eq!((forward.poll_effect(), forward.poll_timeout()), (None, Some(1000)));
+            forward
+        };
+        let mut at_work = late();
+        at_work.handle(A, Input::Received, 400);
+        assert_eq!(at_work.poll_timeout(), Some(5200));
+        let mut silent = late();
+        silent.handle_timeout(1000);
+        assert_eq!(silent.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
     }
 
     #[test]
