@@ -373,6 +373,15 @@ pub fn beat_runtime() {
     add(word::RUNTIME_BEAT, 1);
 }
 
+/// The runtime has polled some task. That counts as a heartbeat, but only in a process whose runtime sends them: the
+/// watchdog would end any other as soon as it is idle.
+pub(crate) fn note_polls() {
+    if BOARD.get().and_then(|board| board.word(word::RUNTIME_BEAT)).is_some_and(|word| word.load(Ordering::Relaxed) > 0)
+    {
+        beat_runtime();
+    }
+}
+
 fn add(at: usize, count: u64) {
     if let Some(word) = BOARD.get().and_then(|board| board.word(at)) {
         word.fetch_add(count, Ordering::Relaxed);
@@ -495,6 +504,23 @@ mod tests {
 
     fn line(board: &Board, line: &[u8]) {
         board.ring(word::LOG_END, super::LOG_AT, DECK_LOG_BYTES, line);
+    }
+
+    #[test]
+    fn a_runtime_that_polls_other_tasks_beats_while_its_heartbeat_task_waits() {
+        use crate::tasks::{self, Kind};
+        let (deck, board) = pair();
+        assert!(super::BOARD.set(board).is_ok());
+        let mut polls = 0;
+        let mut beats_after = |name, kind| {
+            tasks::enter(tasks::group_named(name, kind)).turn().over();
+            crate::pulse::beat(&mut polls);
+            deck.beats().runtime
+        };
+        assert_eq!(beats_after("request", Kind::Once), 0, "this runtime has no heartbeat task so far");
+        super::beat_runtime();
+        assert_eq!(beats_after("request", Kind::Once), 2);
+        assert_eq!(beats_after("import", Kind::Blocking), 2);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::{flight, time};
+use crate::{flight, tasks, time};
 
 /// Between two beats.
 const BEAT: Duration = Duration::from_millis(100);
@@ -42,14 +42,25 @@ pub fn begin() -> io::Result<()> {
     }
     LAST_BEAT.store(now_ms(), Ordering::SeqCst);
     thread::Builder::new().name("pulse".to_owned()).spawn(|| {
+        let mut polls = 0;
         loop {
-            let _counted = standstills();
-            flight::beat_process();
-            LAST_BEAT.store(now_ms(), Ordering::SeqCst);
+            beat(&mut polls);
             thread::park_timeout(BEAT);
         }
     })?;
     Ok(())
+}
+
+/// One beat. `polls` holds [`tasks::polls`] of the beat before.
+pub(crate) fn beat(polls: &mut u64) {
+    let _counted = standstills();
+    flight::beat_process();
+    LAST_BEAT.store(now_ms(), Ordering::SeqCst);
+    // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that is no hang.
+    let now = tasks::polls();
+    if std::mem::replace(polls, now) != now {
+        flight::note_polls();
+    }
 }
 
 /// How often this process has stood still so far: what came in under another number is of before.

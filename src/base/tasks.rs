@@ -217,6 +217,13 @@ pub fn running() -> usize {
     all.values().map(|group| group.running.load(Ordering::Relaxed)).sum()
 }
 
+/// How often the runtime has polled a task so far. Blocking threads do not count: they go on when it hangs.
+#[must_use]
+pub fn polls() -> u64 {
+    let all = all().read().unwrap_or_else(PoisonError::into_inner);
+    all.values().filter(|group| group.kind != Kind::Blocking).map(|group| group.turns.load(Ordering::Relaxed)).sum()
+}
+
 /// What is known of all of them, in the order of their names.
 #[must_use]
 pub fn look() -> Vec<TaskStats> {
