@@ -19,6 +19,8 @@ mod tests;
 const TIMELINE_TOGETHER_MS: u64 = 10_000;
 /// What is over for longer than this is not why something happens: an alarm is raised some seconds after what it is about.
 const TIMELINE_OVER_MS: u64 = 5_000;
+/// Two tasks record a lost machine and raise its alarms, and on a busy node the first may be this much later.
+const TIMELINE_LAG_MS: u64 = 2_000;
 
 /// Of lines that are entries.
 pub const TARGET: &str = "timeline";
@@ -214,11 +216,13 @@ struct Rule {
     also_later: bool,
     /// Seen at about the same time, by others also a little earlier; but not before the node was lost or in doubt.
     about_then: bool,
+    /// It may be recorded this long after its effect.
+    lag_ms: Option<u64>,
 }
 
 impl Rule {
     fn of(kind: Kind) -> Self {
-        Self { kind, code: None, same_node: false, also_later: false, about_then: false }
+        Self { kind, code: None, same_node: false, also_later: false, about_then: false, lag_ms: None }
     }
 
     fn same(kind: Kind) -> Self {
@@ -238,6 +242,11 @@ impl Rule {
     /// About the same node, also where it is known only afterwards.
     fn later(kind: Kind) -> Self {
         Self { also_later: true, ..Self::same(kind) }
+    }
+
+    /// A lost machine that is recorded just after its alarm.
+    fn lost_meanwhile(same_node: bool) -> Self {
+        Self { same_node, lag_ms: Some(TIMELINE_LAG_MS), ..Self::of(Kind::MemberDown) }
     }
 
     fn raised(code: Code, same_node: bool) -> Self {
@@ -303,6 +312,10 @@ impl Rule {
     fn find<'l>(&self, linked: &'l [Linked], at: usize, effect: &Entry) -> Option<&'l Linked> {
         let is = |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
         let apart_ms = |link: &Linked| effect.at_ms().abs_diff(link.entry.at_ms());
+        if let Some(lag_ms) = self.lag_ms {
+            let mut soon = linked.get(at + 1..)?.iter().take_while(|link| apart_ms(link) <= lag_ms);
+            return soon.find(|link| self.fits(effect, &link.entry));
+        }
         let near = |link: &&Linked| apart_ms(link) <= TIMELINE_CAUSE_MS;
         let gone = |link: &&Linked| is(link, Kind::MemberDown) || is(link, Kind::MemberSuspect);
         let lost = |link: &&Linked| self.about_then && gone(link);
@@ -390,10 +403,18 @@ fn raised(code: Code) -> Vec<Rule> {
             Rule::same(Kind::MemberDown),
             Rule::same(Kind::MemberGone),
             Rule::same(Kind::MemberStopping),
+            Rule::lost_meanwhile(true),
         ],
-        Code::VoterLost => vec![Rule::same(Kind::MemberDown), Rule::same(Kind::MemberGone), Rule::end()],
+        Code::VoterLost => {
+            vec![Rule::same(Kind::MemberDown), Rule::same(Kind::MemberGone), Rule::end(), Rule::lost_meanwhile(true)]
+        }
         Code::NoQuorum | Code::QuorumAtRisk | Code::NoControl => {
-            vec![Rule::of(Kind::MemberDown), Rule::of(Kind::MemberGone), Rule::of(Kind::RecoveryBegun)]
+            vec![
+                Rule::of(Kind::MemberDown),
+                Rule::of(Kind::MemberGone),
+                Rule::of(Kind::RecoveryBegun),
+                Rule::lost_meanwhile(false),
+            ]
         }
         Code::Recovering => vec![Rule::same(Kind::RecoveryBegun), Rule::same(Kind::NodeStarted)],
         Code::HandoffPaused => vec![Rule::of(Kind::HandoffPaused)],

@@ -83,6 +83,18 @@ fn a_lost_machine_is_the_cause_of_all_that_follows_whoever_told_it() {
 }
 
 #[test]
+fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
+    for (code, about) in [(Code::MemberVanished, 3), (Code::VoterLost, 3), (Code::QuorumAtRisk, 0)] {
+        let cause = |down_ms| {
+            let raised = alarm(1, 1_000, Kind::AlarmRaised, code, about);
+            link(vec![raised, entry(1, down_ms, Kind::MemberDown, 3)]).swap_remove(0).cause
+        };
+        assert_eq!(cause(1_020).as_deref(), Some("1.1.1020-member_down-3"), "{code}");
+        assert_eq!(cause(5_000), None, "{code}");
+    }
+}
+
+#[test]
 fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there() {
     let crash = |teller, at_ms, text: &str| Entry { text: text.to_owned(), ..entry(teller, at_ms, Kind::Crash, 2) };
     let supposed = |at_ms| crash(2, at_ms, &format!("failed: {UNNOTED}: who knows"));
