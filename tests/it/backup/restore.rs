@@ -56,12 +56,13 @@ async fn a_restore_whose_machine_dies_is_finished_on_another_and_keeps_acknowled
     cluster.signal(0, Signal::KILL);
     let admin = cluster.client(1);
     wait_for_alarm(&admin, true).await;
+    // The third machine may lack the last changes of the dead leader, and gets them from the next one.
+    let other = async || ask(&admin, "PUT", "/v1/buckets/other", "{}").await.status;
+    eventually("a new leader", async || (other().await < 300).then_some(())).await;
     let device = client(&cluster.urls()[2], Some(&token));
     for (method, path) in [("GET", LAST), ("PUT", LAST), ("DELETE", LAST)] {
         assert_eq!(ask(&device, method, path, "").await.problem(), (503, "restoring".into()), "{method}");
     }
-    let other = async || ask(&admin, "PUT", "/v1/buckets/other", "{}").await.status;
-    eventually("a new leader", async || (other().await < 300).then_some(())).await;
     for path in ["/v1/kv/meters", "/v1/buckets/meters/export", "/v1/backup"] {
         assert_eq!(ask(&admin, "GET", path, "").await.problem(), (503, "restoring".into()), "{path}");
     }

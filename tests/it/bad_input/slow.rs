@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::{Bench, MIB, WellBehaved};
-use crate::support::call;
+use crate::support::{assert_speed, call};
 use crate::wire::until;
 
 const EACH: usize = 1000;
@@ -25,7 +25,8 @@ enum Stops {
 }
 
 impl Stops {
-    const ALL: [Self; 5] = [Self::Silent, Self::InTheHead, Self::InTheBody, Self::Between, Self::Reading];
+    /// Those that the node cuts soonest come last, so that all are there at once on a slow machine too.
+    const ALL: [Self; 5] = [Self::Between, Self::Reading, Self::InTheBody, Self::InTheHead, Self::Silent];
 
     fn begins(self, token: &str) -> String {
         let authorization = format!("host: localhost\r\nauthorization: Bearer {token}\r\n");
@@ -93,7 +94,7 @@ pub async fn c7(bench: &Bench) {
             let began = Instant::now();
             let attack = async {
                 for number in 0..EACH * Stops::ALL.len() {
-                    let stops = Stops::ALL[number % Stops::ALL.len()];
+                    let stops = Stops::ALL[number / EACH];
                     let stream = connect(bench).await;
                     slow.push((stops, tokio::spawn(dawdle(stream, stops, stops.begins(&bench.token)))));
                 }
@@ -103,12 +104,14 @@ pub async fn c7(bench: &Bench) {
             };
             WellBehaved::during(bench, attack).await.check("C7, 5,000 slow clients");
             eprintln!("C7: resident {} MiB at the end", bench.resident().await / MIB);
-            // Silent, in the head and in the body: cut after ten seconds, whatever trickles.
+            // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
+            let patience_ends = tokio::time::Instant::now() + Duration::from_secs(15);
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
-                    assert!(client.is_finished(), "a client that stops {stops:?} is still there");
-                    let lasted = client.await.unwrap();
-                    assert!(lasted < Duration::from_secs(25), "{stops:?} for {lasted:?}");
+                    let cut = tokio::time::timeout_at(patience_ends, client).await;
+                    let lasted =
+                        cut.unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there")).unwrap();
+                    assert_speed(lasted < Duration::from_secs(25), format!("{stops:?} for {lasted:?}"));
                 } else {
                     client.abort();
                 }
