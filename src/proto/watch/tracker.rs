@@ -50,6 +50,15 @@ struct Pending {
     failing_since_ms: Option<u64>,
 }
 
+/// The last read of a key.
+#[derive(Debug)]
+struct Settled {
+    found: Context,
+    /// The last report for which a read found nothing. A strong or purged deletion leaves no context, so only its report tells
+    /// it from the deletion before.
+    gone: Context,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// Read this key by quorum. The read must fail unless it includes the reporter's copy.
@@ -73,7 +82,7 @@ pub struct Tracker {
     /// Those that wait for the next tick.
     resting: BTreeSet<Blob>,
     reading: BTreeMap<Blob, (Pending, Option<NodeId>)>,
-    settled: [BTreeMap<Blob, Context>; 2],
+    settled: [BTreeMap<Blob, Settled>; 2],
     began_ms: u64,
     last_reset_ms: Option<u64>,
     owes_reset: bool,
@@ -184,12 +193,12 @@ impl Tracker {
         pending.failing_since_ms = pending.failing_since_ms.or(more.failing_since_ms);
     }
 
-    fn last_settled(&self, key: &Blob) -> Option<&Context> {
+    fn last_settled(&self, key: &Blob) -> Option<&Settled> {
         self.settled.iter().find_map(|generation| generation.get(key))
     }
 
     fn is_settled(&self, key: &Blob, context: &Context) -> bool {
-        self.last_settled(key).is_some_and(|settled| settled.includes(context))
+        self.last_settled(key).is_some_and(|settled| settled.found.includes(context))
     }
 
     fn hears(&self, node: NodeId, now_ms: u64) -> bool {
@@ -250,13 +259,13 @@ impl Tracker {
     /// Takes the context that a read has found, empty for no object; none if it failed. Returns whether that is news.
     pub fn read_ended(&mut self, key: &Blob, found: Option<&Context>, now_ms: u64) -> bool {
         let Some((mut pending, reporter)) = self.reading.remove(key) else { return false };
-        let is_news = found.is_some_and(|found| self.last_settled(key) != Some(found) && reporter.is_some());
+        let mut is_news = false;
         let came_meanwhile = self.pending.contains_key(key);
         if let Some(found) = found {
             // A read without a reporter is no event, so it must not make the reports of that change look old.
-            if reporter.is_some() {
+            if let Some((_, reported)) = pending.reports.iter().find(|(node, _)| Some(*node) == reporter) {
+                is_news = self.remember(key, found, reported);
                 pending.reports.retain(|(node, context)| Some(*node) != reporter && !found.includes(context));
-                self.remember(key, found);
             }
             (pending.is_forced, pending.failing_since_ms) = (false, None);
         } else {
@@ -275,11 +284,44 @@ impl Tracker {
         is_news
     }
 
-    fn remember(&mut self, key: &Blob, found: &Context) {
+    /// Returns whether it differs from the last read.
+    fn remember(&mut self, key: &Blob, found: &Context, reported: &Context) -> bool {
+        let same = self.last_settled(key).filter(|last| last.found == *found);
+        let (mut is_news, mut gone) = (same.is_none(), same.map(|last| last.gone.clone()).unwrap_or_default());
+        if *found == Context::new() && !gone.includes(reported) {
+            (is_news, gone) = (true, reported.clone());
+        }
         let [young, old] = &mut self.settled;
         if young.len() >= SETTLED_KEYS {
             *old = std::mem::take(young);
         }
-        young.insert(key.clone(), found.clone());
+        young.insert(key.clone(), Settled { found: found.clone(), gone });
+        is_news
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::ring::layout::Candidate;
+    use crate::kv::causal::{Actor, Dot};
+    use ringfort_base::id::Incarnation;
+
+    #[test]
+    fn each_deletion_is_news_once_although_the_read_finds_no_tombstone() {
+        let (me, key) = (NodeId(1), Blob(b"k".to_vec().into()));
+        let layout = Layout::first(me, Candidate { zone: String::new(), weight: 1 });
+        let mut tracker = Tracker::new(me, &layout, BucketNumbers::default(), 0);
+        let mut is_news = |counter| {
+            let mut context = Context::new();
+            context.add(Dot { actor: Actor { node: me, incarnation: Incarnation(1) }, counter });
+            let next = Cursor { feed: 1, position: counter };
+            let page = Page { changes: vec![(key.clone(), context)], next, has_gap: false, layout: 0 };
+            let asked = tracker.owners().next().unwrap().1;
+            tracker.report(me, asked, page, |_| Some(PartitionId(0)), 0);
+            while tracker.poll_effect(0).is_some() {}
+            tracker.read_ended(&key, Some(&Context::new()), 0)
+        };
+        assert_eq!([2, 4, 4].map(&mut is_news), [true, true, false]);
     }
 }
