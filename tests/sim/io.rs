@@ -122,6 +122,7 @@ pub struct Io {
     pub purged: u64,
     /// Writes that met a higher stamp after their coordinator had given the key up.
     pub outlived_ownership: u64,
+    pub purged_before_poll: u64,
     /// Reads that found a tombstone while it was purged, after all faults had ended.
     pub read_while_purged: u64,
     /// Whether devices delete much, leave keys alone for a while, and operations are not remembered for long: tombstones go.
@@ -182,6 +183,7 @@ impl Io {
             fanout: Fanout::All,
             purged: 0,
             outlived_ownership: 0,
+            purged_before_poll: 0,
             read_while_purged: 0,
             tombstones: false,
             is_watched: false,

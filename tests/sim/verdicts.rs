@@ -179,6 +179,13 @@ fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
 }
 
 #[test]
+fn a_cache_loses_a_key_whose_tombstone_is_purged_before_the_next_poll() {
+    let report = run(&Plan { seed: 1021, watched: true, ..Plan::default() });
+    assert!(report.violation.is_none(), "{}", report.in_words());
+    assert!(report.purged_before_poll > 0, "the seed no longer has its situation");
+}
+
+#[test]
 fn a_watch_that_announces_too_early_is_caught() {
     for promise in [Promise::Announced, Promise::Fresh] {
         let plan = Plan {

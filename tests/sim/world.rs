@@ -91,6 +91,8 @@ pub struct Report {
     pub purged: u64,
     /// Writes that met a higher stamp after their coordinator had given the key up.
     pub outlived_ownership: u64,
+    /// Changed keys that their owner no longer held when a watch polled for them.
+    pub purged_before_poll: u64,
     /// Reads that found a tombstone while it was purged, after all faults had ended.
     pub read_while_purged: u64,
     /// Objects that were moved because two owners did not hold the same.
@@ -169,6 +171,7 @@ pub fn run(plan: &Plan) -> Report {
         acked: world.acked,
         purged: world.io.purged,
         outlived_ownership: world.io.outlived_ownership,
+        purged_before_poll: world.io.purged_before_poll,
         read_while_purged: world.io.read_while_purged,
         repaired: world.io.repaired,
         announced: world.io.announced,

@@ -28,12 +28,17 @@ impl Keys {
         }
         let Polled { keys, next, has_gap, .. } = polled;
         let is_strong = self.view().bucket(bucket)?.kind.is_strong();
-        // A copy that cannot be read is left out: the other owners report the same write.
-        let changes = keys.into_iter().filter_map(|key| {
-            let held = self.0.store.read(&IndexKey::new(bucket, &Key::new(key.0.to_vec()).ok()?)).ok()??;
-            Some((key, if is_strong { cell::report(&held)? } else { held.context.clone() }))
-        });
-        Some(Page { changes: changes.collect(), next, has_gap, layout: self.view().state.layout.version })
+        let mut page = Page { changes: Vec::with_capacity(keys.len()), next, has_gap, layout: 0 };
+        for key in keys {
+            let Ok(name) = Key::new(key.0.to_vec()) else { continue };
+            match self.0.store.read(&IndexKey::new(bucket, &name)) {
+                Ok(Some(held)) if is_strong => page.changes.extend(cell::report(&held).map(|context| (key, context))),
+                Ok(held) => page.add(key, held.map(|held| held.context.clone())),
+                // The other owners report the same write.
+                Err(_damaged) => {}
+            }
+        }
+        Some(Page { layout: self.view().state.layout.version, ..page })
     }
 
     pub(crate) async fn tell_changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Response {

@@ -33,10 +33,21 @@ pub struct Page {
     /// Each key with the context of what its owner holds durably.
     pub changes: Vec<(Blob, Context)>,
     pub next: Cursor,
-    /// The poll named no position that the feed still has.
+    /// The poll named no position that the feed still has, or a changed key is gone.
     pub has_gap: bool,
     /// The owner's version of the layout.
     pub layout: u64,
+}
+
+impl Page {
+    /// Adds a changed key with the context of what the owner holds. A key whose tombstone was purged before this poll has
+    /// none, so only a reset can tell the clients of its deletion.
+    pub fn add(&mut self, key: Blob, held: Option<Context>) {
+        match held {
+            Some(context) => self.changes.push((key, context)),
+            None => self.has_gap = true,
+        }
+    }
 }
 
 #[derive(Debug)]

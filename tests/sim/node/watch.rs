@@ -116,17 +116,12 @@ impl Node {
         if keys.is_empty() && !has_gap && io.queue.now() < until {
             return self.watch.waiting.push((poll, until));
         }
-        let held = |key: Blob| {
-            self.disk.durable.objects[usize::from(place_of(&key.0))]
-                .as_ref()
-                .map(|object| (key, object.context.clone()))
-        };
-        let page = Page {
-            changes: keys.into_iter().filter_map(held).collect(),
-            next,
-            has_gap,
-            layout: self.view(io).layout.version,
-        };
+        let mut page = Page { changes: Vec::new(), next, has_gap, layout: self.view(io).layout.version };
+        for key in keys {
+            let held = self.disk.durable.objects[usize::from(place_of(&key.0))].as_ref();
+            io.purged_before_poll += u64::from(held.is_none());
+            page.add(key, held.map(|object| object.context.clone()));
+        }
         self.tell(io, poll.from, poll.job, Tell::Changes(Box::new(page)));
     }
 
