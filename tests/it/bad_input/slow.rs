@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::{Bench, MIB, WellBehaved};
-use crate::support::{assert_speed, call};
+use crate::support::call;
 use crate::wire::until;
 
 const EACH: usize = 1000;
@@ -105,13 +105,11 @@ pub async fn c7(bench: &Bench) {
             WellBehaved::during(bench, attack).await.check("C7, 5,000 slow clients");
             eprintln!("C7: resident {} MiB at the end", bench.resident().await / MIB);
             // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
-            let patience_ends = tokio::time::Instant::now() + Duration::from_secs(15);
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
-                    let cut = tokio::time::timeout_at(patience_ends, client).await;
-                    let lasted =
-                        cut.unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there")).unwrap();
-                    assert_speed(lasted < Duration::from_secs(25), format!("{stops:?} for {lasted:?}"));
+                    assert!(client.is_finished(), "a client that stops {stops:?} is still there");
+                    let lasted = client.await.unwrap();
+                    assert!(lasted < Duration::from_secs(25), "{stops:?} for {lasted:?}");
                 } else {
                     client.abort();
                 }
