@@ -3,7 +3,7 @@
 fn main() {
     println!("cargo::rerun-if-changed=src/build.rs");
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "release") {
-        // Each crate has its own copies of generic functions. Folding equal ones keeps the binary under 40 MB.
+        // Each crate has its own copies of generic functions. Folding equal ones keeps fewer pages in memory.
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
     }
 }

@@ -19,15 +19,17 @@ mod tests;
 pub struct Level(pub u8);
 
 /// The first release of each level above the base, in order.
-const FIRST_RELEASES: [&str; 1] = ["0.3.0"];
+const FIRST_RELEASES: [&str; 2] = ["0.3.0", "0.4.0"];
 
 impl Level {
     /// All that release 0.2.0 reads.
     pub const BASE: Self = Self(0);
     /// All that release 0.3.0 adds.
     pub const ONE: Self = Self(1);
+    /// All that release 0.4.0 adds.
+    pub const TWO: Self = Self(2);
     /// The highest that this program reads.
-    pub const NEWEST: Self = Self::ONE;
+    pub const NEWEST: Self = Self::TWO;
 
     /// The highest that a release reads, as far as this program knows.
     #[must_use]

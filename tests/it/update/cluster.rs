@@ -21,7 +21,7 @@ async fn a_rolling_update_fails_no_write_and_new_formats_wait_for_its_finish() {
     level_waits_for_finish(&site).await;
     let mut older = site.spawn(3, &["--join".to_owned(), site.invite().await]);
     assert_eq!(older.wait().code(), Some(77));
-    assert!(older.log().contains("this cluster needs release 0.3.0"), "{}", older.log());
+    assert!(older.log().contains("this cluster needs release 0.4.0"), "{}", older.log());
 }
 
 /// Each feature that needs the format level is tried here: 409 before `finish`, and it works afterwards.
@@ -74,7 +74,7 @@ pub async fn level_waits_for_finish(site: &Site) {
     }
     assert_eq!(site.order("finish").await.json()["level"], 0);
     // A machine that has just restarted may not count as up yet.
-    eventually("the level", async || (site.order("raise").await.json()["level"] == 1).then_some(())).await;
+    eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
     assert_eq!(set().await.status, 200);
     for (method, path, status) in of_devices {
         assert_eq!(call(&owner, method, path, &[], "").await.status, status, "{path}");
