@@ -78,6 +78,10 @@ pub enum Mutant {
     ForwardTwice,
     /// A strong field ignores `least`.
     IgnoreABound,
+    /// A node writes as the same actor in a bucket and in its successor of the same name.
+    OneActorForAllBuckets,
+    /// A first link takes a bucket with only deleted keys for an empty one.
+    LinkIgnoresDeletes,
 }
 
 #[cfg(not(feature = "mutants"))]

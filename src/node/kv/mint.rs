@@ -93,7 +93,7 @@ impl Keys {
         let log = view.log_of(place.bucket());
         let room = self.check_room(place, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(place, |old, next| {
-            let new = self.next_version(next);
+            let new = self.next_version(place.bucket(), next);
             let dot = Dot { actor: new.actor, counter: new.counter };
             let outcome = match rule {
                 Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
@@ -188,9 +188,10 @@ impl Keys {
         Ok(pending)
     }
 
-    fn next_version(&self, Next { counter, above }: Next) -> NewVersion {
+    fn next_version(&self, bucket: BucketId, Next { counter, above }: Next) -> NewVersion {
+        let actor = self.0.store.actor().in_bucket(bucket);
         let behind_ms = self.0.cluster.behind_ms.load(Ordering::Relaxed);
-        NewVersion { actor: self.0.store.actor(), counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
+        NewVersion { actor, counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
     }
 }
 

@@ -6,7 +6,8 @@
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use ringfort_base::id::{Incarnation, NodeId};
+use crate::mutant::Mutant;
+use ringfort_base::id::{BucketId, Incarnation, NodeId};
 
 pub mod token;
 
@@ -15,6 +16,21 @@ pub mod token;
 pub struct Actor {
     pub node: NodeId,
     pub incarnation: Incarnation,
+}
+
+impl Actor {
+    /// The actor under which this one writes in a bucket. Counters are per partition, and a bucket that is created again puts
+    /// each key into another partition. One actor for both buckets would repeat its dots there: ETags would repeat, and an
+    /// old object from a second site would cover new writes.
+    #[must_use]
+    pub fn in_bucket(self, bucket: BucketId) -> Self {
+        if Mutant::OneActorForAllBuckets.is_on() {
+            return self;
+        }
+        // An odd factor gives each bucket another number.
+        let offset = u64::from(bucket.0).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        Self { incarnation: Incarnation(self.incarnation.0.wrapping_add(offset)), ..self }
+    }
 }
 
 /// One write: the `counter`-th of its actor in its partition, from 1. Never minted twice.
