@@ -169,12 +169,19 @@ impl One {
 
     async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
         let (documents, caller) = (node.documents(), &visit.caller);
-        let DocumentView { current, staged, versions, .. } = documents.view(caller, name).await?;
-        let number = chosen.or(current.as_ref().or(staged.first()).map(|it| it.version)).unwrap_or(versions);
+        let DocumentView { current, staged, .. } = documents.view(caller, name).await?;
+        // The numbers may have gaps.
+        let latest_before = async |before| {
+            let page = documents.versions(caller, name, before, 1).await?;
+            Ok::<_, NodeError>(page.versions.first().map(|it| it.version))
+        };
+        let shown = chosen.or(current.as_ref().or(staged.first()).map(|it| it.version));
+        let number = shown.or(latest_before(None).await?).unwrap_or_default();
         let page = documents
             .versions(caller, name, Some(number.saturating_add(VERSIONS_SHOWN as u64 / 2)), VERSIONS_SHOWN)
             .await?;
-        (self.line, self.older) = (page.versions, page.next.map(|lowest| lowest - 1));
+        self.older = if page.next.is_some() { latest_before(page.next).await? } else { None };
+        self.line = page.versions;
         self.line.extend(current.iter().chain(staged.iter().take(VERSIONS_SHOWN)).cloned());
         self.line.sort_by_key(|it| (parse_time("from", &it.from).unwrap_or(0), it.version));
         self.line.dedup();

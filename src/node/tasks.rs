@@ -31,6 +31,7 @@ use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::program::{Holder, Life, Program};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
+use ringfort_proto::register;
 use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
 
 mod dispatcher;
@@ -144,7 +145,8 @@ impl TaskService {
     /// A task that is there already, as that of an `alone` that started first, gets only the fences.
     pub(crate) async fn restore(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
         let known = self.control.state().tasks.all.get(name).map(|task| task.definition.clone());
-        let (is_paused, fence_floor) = (saved.paused && known.is_none(), saved.fence.saturating_add(FENCE_JUMP));
+        let is_paused = saved.paused && known.is_none();
+        let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms()).saturating_add(FENCE_JUMP);
         let definition = Box::new(known.map_or_else(|| saved.definition.parse(), Ok)?);
         let command =
             TaskCommand::Put { name: name.to_owned(), definition, fence_floor, at_ms: self.cluster.time_ms() };

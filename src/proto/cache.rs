@@ -17,6 +17,10 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
 pub const LEASE_MS: u64 = 30_000;
 /// Leases that one node remembers. Beyond it the oldest ends early, and its result may be computed twice.
 const LEASES_MAX: usize = 100_000;
+/// The internal bucket that has a key for each dropped result.
+pub const DROPS_BUCKET: &str = "~cache-drops";
+/// A computation that takes longer can miss a drop.
+pub const DROP_KEPT_MS: u64 = 86_400_000;
 const PARAMETER: &str = "; ringfort-sources=";
 
 /// A digest of the versions of all sources.

@@ -41,6 +41,7 @@ pub mod difference;
 mod documents;
 pub mod election;
 pub mod fleets;
+mod floors;
 pub mod format;
 pub mod layout;
 pub mod members;
@@ -309,6 +310,12 @@ pub enum Command {
     Schema(schemas::SchemaCommand),
     Set(settings::Changes),
     Fleet(fleets::FleetCommand),
+    /// A whole backup is restored at this time. See [`floors`].
+    RaiseFloors {
+        at_ms: u64,
+    },
+    /// Adds the internal bucket that remembers dropped results of the cache.
+    StartCacheDrops,
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -505,6 +512,8 @@ impl State {
             Command::Set(changes) => self.change_settings(changes),
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
+            Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
+            Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }
     }

@@ -44,7 +44,7 @@ pub struct Documents {
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Document {
-    /// By number, from 1 and without gaps.
+    /// By number. The numbers begin at 1, and have a gap after a restore or a recovery.
     pub versions: Vec<Version>,
 }
 
@@ -174,11 +174,22 @@ impl Document {
 
     #[must_use]
     pub fn version(&self, number: u64) -> Option<&Version> {
-        self.versions.get(usize::try_from(number).ok()?.checked_sub(1)?)
+        self.versions.get(self.position(number)?)
     }
 
     fn version_mut(&mut self, number: u64) -> Option<&mut Version> {
-        self.versions.get_mut(usize::try_from(number).ok()?.checked_sub(1)?)
+        let position = self.position(number)?;
+        self.versions.get_mut(position)
+    }
+
+    fn position(&self, number: u64) -> Option<usize> {
+        self.versions.binary_search_by_key(&number, |version| version.number).ok()
+    }
+
+    /// 0 without a version.
+    #[must_use]
+    pub fn last_number(&self) -> u64 {
+        self.versions.last().map_or(0, |version| version.number)
     }
 
     #[must_use]
@@ -271,11 +282,13 @@ impl Documents {
         })
     }
 
+    /// A new version gets a number above `floor`.
+    ///
     /// # Errors
     /// [`Refused`], with the state unchanged.
-    pub fn apply(&mut self, command: DocumentCommand) -> Result<Applied, Refused> {
+    pub fn apply(&mut self, command: DocumentCommand, floor: u64) -> Result<Applied, Refused> {
         match command {
-            DocumentCommand::Put { name, draft } => self.put(name, *draft),
+            DocumentCommand::Put { name, draft } => self.put(name, *draft, floor),
             DocumentCommand::Cancel { name, number, at_ms } => self.cancel(&name, number, at_ms),
             DocumentCommand::Seal { at_ms } if self.is_used() && at_ms > self.sealed_ms => {
                 self.sealed_ms = at_ms;
@@ -294,7 +307,7 @@ impl Documents {
         }
     }
 
-    fn put(&mut self, name: String, draft: Draft) -> Result<Applied, Refused> {
+    fn put(&mut self, name: String, draft: Draft, floor: u64) -> Result<Applied, Refused> {
         check_name(&name)?;
         let (empty, now_ms) = (Document::default(), draft.at_ms.max(self.sealed_ms));
         let document = if draft.content.is_some() { self.named(&name).unwrap_or(&empty) } else { self.named(&name)? };
@@ -306,7 +319,7 @@ impl Documents {
         if let Some(content) = &draft.content {
             self.check_room(content, !document.is_in_use(now_ms), now_ms)?;
         }
-        let number = document.versions.len() as u64 + 1;
+        let number = document.last_number().max(floor) + 1;
         let from_ms = draft.from_ms.unwrap_or(0).max(draft.at_ms).max(self.sealed_ms.saturating_add(1));
         let was_staged = draft.from_ms.is_some_and(|wanted_ms| wanted_ms > now_ms);
         // The seal puts a version for "now" in force also on a node whose clock is behind.
@@ -382,7 +395,7 @@ impl Documents {
 
     fn restore(&mut self, name: String, version: Version, sealed_ms: u64) -> Result<Applied, Refused> {
         check_name(&name)?;
-        if self.named(&name).map_or(0, |document| document.versions.len()) as u64 + 1 != version.number {
+        if self.named(&name).map_or(0, Document::last_number) >= version.number {
             return Err(Reason::Conflict.because(format!("document `{name}` was changed during the restore")));
         }
         self.sealed_ms = self.sealed_ms.max(sealed_ms);

@@ -28,8 +28,8 @@ pub fn refused_bucket(register: BucketId) -> String {
     format!("~refused.{}", register.0)
 }
 
-/// The least floor of a restored register. The backup does not know what an earlier restore of it gave out, but the clock
-/// runs faster than any id is taken. The fences stay below 2^53, which JavaScript can count.
+/// The least floor of a restored register or task. The backup does not know what an earlier restore of it gave out, but the
+/// clock runs faster than fences are taken. The fences stay below 2^53, which JavaScript can count.
 #[must_use]
 pub fn floor_after_restore(saved: u64, wall_ms: u64) -> u64 {
     saved.max(wall_ms.saturating_mul(1000))

@@ -15,6 +15,9 @@ use crate::kv::bucket::Definition;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 
+/// Why a linked map has no time to live.
+pub const NO_TTL: &str = "a linked map takes no ttl, because one site could end a record that the other still writes";
+
 /// Which way changes go, as one site sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -129,6 +132,9 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
+    /// The linked maps that take no TTL. One that was linked below level 2 is not among them, and works as it did.
+    #[serde(skip)]
+    pub without_ttl: BTreeSet<String>,
 }
 
 /// Stored in the control journal: variants are appended, never reordered.

@@ -45,8 +45,9 @@ impl DocumentService {
         })
     }
 
-    /// Appends a version, unless an earlier attempt has. False: this cluster has another document of that name, which stays.
-    pub(crate) async fn restore(&self, caller: &Caller, saved: SavedVersion) -> Result<bool, NodeError> {
+    /// Appends a version behind the one numbered `previous`, unless an earlier attempt has. False: this cluster has another
+    /// document of that name, which stays.
+    pub(crate) async fn restore(&self, caller: &Caller, saved: SavedVersion, previous: u64) -> Result<bool, NodeError> {
         let SavedVersion { document: name, number, from_ms, made_ms, sealed_ms, author, staged, cancelled, content } =
             saved;
         let decode = |(content_type, body): (String, String)| {
@@ -57,12 +58,12 @@ impl DocumentService {
         let content = content.map(decode).transpose()?;
         let version =
             Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content };
-        if let Some(known) = self.all().all.get(&name).and_then(|document| document.version(number)) {
-            return Ok(known.is_copy_of(&version));
+        if let Some(document) = self.all().all.get(&name).filter(|document| document.last_number() != previous) {
+            return Ok(document.version(number).is_some_and(|known| known.is_copy_of(&version)));
         }
         let command = DocumentCommand::Restore { name, version: Box::new(version), sealed_ms };
         // One entry in the audit for each document: a long history would push out all others.
-        if number == 1 {
+        if previous == 0 {
             self.control.order(caller, Command::Document(command)).await?;
         } else {
             ringfort_control::consensus::Consensus::propose(&self.control.group, Command::Document(command)).await?;

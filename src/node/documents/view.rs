@@ -119,7 +119,8 @@ impl DocumentService {
         let current = document.in_force(now_ms).map(|version| version.number);
         let page = document.versions.iter().rev().filter(|version| before.is_none_or(|before| version.number < before));
         let versions: Vec<_> = page.take(limit).map(|version| VersionView::new(version, current, now_ms)).collect();
-        Ok(VersionsView { next: versions.last().map(|last| last.version).filter(|last| *last > 1), versions })
+        let first = document.versions.first().map(|first| first.number);
+        Ok(VersionsView { next: versions.last().map(|last| last.version).filter(|last| Some(*last) > first), versions })
     }
 
     /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it replaces.

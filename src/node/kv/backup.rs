@@ -22,7 +22,7 @@ use crate::fleets::manage;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::backup::claim::Attempts;
-use crate::kv::backup::format::{Access, BucketHead, FORMAT, Head, Part, SavedTask, Writer};
+use crate::kv::backup::format::{Access, BucketHead, Head, Part, SavedTask, Writer};
 use crate::kv::export::{Lines, Pieces};
 use crate::settings::{Configuration, shared};
 use crate::sinks::{SinkService, saved};
@@ -32,7 +32,6 @@ use crate::worker;
 use ringfort_base::{release, time};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::State;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::register::refused_bucket;
 
@@ -137,7 +136,7 @@ impl Backups {
                 .try_for_each(|name| view.check_open(&name))?;
         }
         let head = Head {
-            format: if state.level() == Level::BASE { format::BASE_FORMAT } else { FORMAT },
+            format: format::of_level(state.level()),
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),

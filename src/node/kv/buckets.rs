@@ -7,6 +7,7 @@ use crate::access::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
 use ringfort_base::time;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
@@ -42,7 +43,12 @@ impl Control {
             return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
         }
         let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
-        let definition = with_options(known.unwrap_or_default(), &options);
+        let definition = with_options(known.clone().unwrap_or_default(), &options);
+        self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
+        // Only from this level on do its refused states follow.
+        if known.is_some_and(|known| known.kind == Kind::Register && known.n != definition.n) {
+            self.require_level(caller, Level::TWO).await?;
+        }
         let command = match options.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
             Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
             None => Command::PutBucket { name: name.to_owned(), definition },

@@ -48,6 +48,8 @@ impl State {
             | Command::Task(_)
             | Command::RaiseFences { .. }
             | Command::StartPresence { .. }
+            | Command::RaiseFloors { .. }
+            | Command::StartCacheDrops
             | Command::Document(_)
             | Command::Source(_)
             | Command::Sink(_)

@@ -60,6 +60,8 @@ impl Command {
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
             Self::RaiseFences { register, .. } => format!("ends all fences of register `{register}`"),
+            Self::RaiseFloors { .. } => "raises new fences and version numbers above those of the lost cluster".to_owned(),
+            Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
@@ -110,6 +112,8 @@ impl Command {
             | Self::Task(_)
             | Self::RaiseFences { .. }
             | Self::StartPresence { .. }
+            | Self::RaiseFloors { .. }
+            | Self::StartCacheDrops
             | Self::Document(_)
             | Self::Source(_)
             | Self::Sink(_)

@@ -1,14 +1,25 @@
 //! Applies the commands that change buckets.
 
+use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
+use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
-use crate::presence;
+use crate::{cache, presence};
 
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::BUCKETS_MAX;
+
+impl Bucket {
+    /// This bucket with another definition. New numbers begin a transition in `layout`, during which the old ones hold too.
+    pub(super) fn redefined(&self, definition: Definition, layout: &mut Layout) -> Result<Self, Refused> {
+        let to = Numbers::from(&definition);
+        let numbers = if self.numbers.now == to { self.numbers } else { layout.change_numbers(self.numbers, to)? };
+        Ok(Self { definition, numbers, ..self.clone() })
+    }
+}
 
 impl State {
     /// All buckets but the internal ones.
@@ -23,25 +34,8 @@ impl State {
         if definition.ttl_ms.is_some() {
             self.check_ttl_allowed(&name)?;
         }
-        if let Some(mut bucket) = self.buckets.get(&name).cloned() {
-            if bucket.definition == definition {
-                return Ok(Applied::Unchanged);
-            }
-            if bucket.definition.kind != definition.kind {
-                return Err(Refused::KindFixed(name));
-            }
-            // On a copy, because the strong fields may still refuse.
-            let (to, mut layout) = (Numbers::from(&definition), self.layout.clone());
-            if bucket.numbers.now != to {
-                // Written by the rules of both until every list is past the change.
-                bucket.numbers = layout.change_numbers(bucket.numbers, to)?;
-            }
-            let strong = self.strong_bucket_for(bucket.id, &definition, &mut layout)?;
-            self.layout = layout;
-            self.buckets.extend(strong.into_iter().chain([(name.clone(), Bucket { definition, ..bucket })]));
-            self.let_log_follow(&name);
-            self.settle();
-            return Ok(Applied::Changed);
+        if let Some(bucket) = self.buckets.get(&name).cloned() {
+            return self.change_bucket(name, &bucket, definition);
         }
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
@@ -52,6 +46,38 @@ impl State {
             self.add_register(id, &definition);
         }
         Ok(Applied::Made)
+    }
+
+    /// Changes a bucket together with its internal buckets.
+    fn change_bucket(&mut self, name: String, bucket: &Bucket, definition: Definition) -> Result<Applied, Refused> {
+        if bucket.definition.kind != definition.kind {
+            return Err(Refused::KindFixed(name));
+        }
+        if self.level() >= Level::TWO {
+            self.check_no_new_ttl_on_linked_map(&name, &definition)?;
+        }
+        // On a copy, because a later step may still refuse.
+        let mut layout = self.layout.clone();
+        let changed = bucket.redefined(definition, &mut layout)?;
+        let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
+        let refused = self.refused_bucket_for(bucket.id, &changed.definition, &mut layout)?;
+        if changed == *bucket && refused.is_none() {
+            return Ok(Applied::Unchanged);
+        }
+        self.layout = layout;
+        self.buckets.extend(strong.into_iter().chain(refused).chain([(name.clone(), changed)]));
+        self.let_log_follow(&name);
+        self.settle();
+        Ok(Applied::Changed)
+    }
+
+    pub(super) fn start_cache_drops(&mut self) -> Applied {
+        if self.buckets.contains_key(cache::DROPS_BUCKET) {
+            return Applied::Unchanged;
+        }
+        let definition = Definition { ttl_ms: Some(cache::DROP_KEPT_MS), ..Definition::default() };
+        self.add_bucket(cache::DROPS_BUCKET.to_owned(), definition);
+        Applied::Made
     }
 
     pub(super) fn add_bucket(&mut self, name: String, definition: Definition) {

@@ -9,6 +9,7 @@ use crate::control::members::MemberState;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Kind;
 use crate::tasks::state::TaskCommand;
+use ringfort_base::id::BucketId;
 use ringfort_base::release;
 
 #[cfg(test)]
@@ -67,6 +68,7 @@ impl Command {
             Self::RaiseLevel(_) => Level::BASE,
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
             Self::Fleet(_) | Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
+            Self::RaiseFloors { .. } | Self::StartCacheDrops => Level::TWO,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
             | Self::PutUser { user: User { scopes, .. }, .. }
@@ -130,7 +132,12 @@ impl State {
             return Ok(Applied::Unchanged);
         }
         self.check_raise(&format)?;
+        let is_new_to_level_two = self.level() < Level::TWO && format.level >= Level::TWO;
         self.sections.format = Some(format);
+        if is_new_to_level_two {
+            self.sections.first_bucket_of_level_two = Some(BucketId(self.next_bucket));
+            self.let_all_refused_states_follow();
+        }
         Ok(Applied::Changed)
     }
 

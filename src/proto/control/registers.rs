@@ -1,7 +1,9 @@
 //! Strong buckets and registers within the control state: what they refuse, and the floors of fences.
 
+use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Bucket, Refused, State};
+use crate::cluster::ring::layout::Layout;
 use crate::kv::bucket::{Definition, Kind, NO_TTL};
 use crate::register::{REFUSED_TTL_MS, refused_bucket};
 use crate::tasks::state::FENCE_JUMP;
@@ -33,6 +35,10 @@ pub(super) fn check_may_be_sent(name: &str, kind: Kind) -> Result<(), Refused> {
     Ok(())
 }
 
+fn refused_like(register: &Definition) -> Definition {
+    Definition { kind: Kind::Lww, ttl_ms: Some(REFUSED_TTL_MS), ..register.clone() }
+}
+
 impl State {
     /// # Errors
     /// The bucket is a register.
@@ -46,11 +52,37 @@ impl State {
     }
 
     pub(super) fn add_register(&mut self, id: BucketId, definition: &Definition) {
-        let refused = Definition { kind: Kind::Lww, ttl_ms: Some(REFUSED_TTL_MS), ..definition.clone() };
-        self.add_bucket(refused_bucket(id), refused);
-        // A lost control state may have had registers. The layout's version has jumped once for each such loss.
-        let floor = self.sections.fences.first_floor.max(self.layout.version / FENCE_JUMP * FENCE_JUMP);
+        self.add_bucket(refused_bucket(id), refused_like(definition));
+        let floor = self.sections.fences.first_floor.max(self.fence_floor());
         self.sections.fences.floors.insert(id, floor);
+    }
+
+    /// The bucket of a register's refused states, if it must change for the register to have this definition. Changes only
+    /// `layout`. Releases below level 2 leave that bucket as it was created.
+    pub(super) fn refused_bucket_for(
+        &self,
+        register: BucketId,
+        definition: &Definition,
+        layout: &mut Layout,
+    ) -> Result<Option<(String, Bucket)>, Refused> {
+        let name = refused_bucket(register);
+        let definition = refused_like(definition);
+        match self.buckets.get(&name) {
+            Some(bucket) if bucket.definition != definition && self.level() >= Level::TWO => {
+                Ok(Some((name, bucket.redefined(definition, layout)?)))
+            }
+            Some(_) | None => Ok(None),
+        }
+    }
+
+    /// For registers whose `n` changed below level 2.
+    pub(super) fn let_all_refused_states_follow(&mut self) {
+        let registers = self.user_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
+        let registers: Vec<_> = registers.map(|(name, bucket)| (name.clone(), bucket.definition.clone())).collect();
+        for (name, definition) in registers {
+            // Refused while partitions move. The register's next `bucket set` does it then.
+            let _busy = self.put_bucket(name, definition);
+        }
     }
 
     pub(super) fn remove_register(&mut self, id: BucketId) {

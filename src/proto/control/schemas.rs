@@ -168,11 +168,7 @@ impl State {
     ) -> Result<Option<(String, Bucket)>, Refused> {
         let Some((names, bucket)) = self.strong_fields(map) else { return Ok(None) };
         check_strong_fields(definition, names)?;
-        let definition = strong_like(definition);
-        let to = (&definition).into();
-        let numbers =
-            if bucket.numbers.now == to { bucket.numbers } else { layout.change_numbers(bucket.numbers, to)? };
-        Ok(Some((strong_bucket(map), Bucket { definition, numbers, ..bucket.clone() })))
+        Ok(Some((strong_bucket(map), bucket.redefined(strong_like(definition), layout)?)))
     }
 
     pub(super) fn remove_schema(&mut self, bucket: BucketId) {

@@ -7,7 +7,7 @@ use super::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
 use crate::log::sink::{self, BUCKETS_MAX, SITE};
-use crate::site::{Link, Site, SiteCommand, Terms};
+use crate::site::{Link, NO_TTL, Site, SiteCommand, Terms};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
 
@@ -124,7 +124,19 @@ impl State {
                 self.apply_to_sinks(sink::SinkCommand::Copy { name: SITE.to_owned() })?;
             }
         }
-        *self.sections.site = Site { invite: None, link: Some(link) };
+        self.sections.site.invite = None;
+        self.sections.site.link = Some(link);
+        Ok(())
+    }
+
+    /// # Errors
+    /// This definition would give a linked map its first TTL.
+    pub fn check_no_new_ttl_on_linked_map(&self, name: &str, definition: &Definition) -> Result<(), Refused> {
+        let had_none = self.buckets.get(name).is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
+        let is_linked = self.site_link().is_some_and(|link| link.terms.buckets.contains(name));
+        if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_none && is_linked {
+            return Err(Reason::Conflict.because(format!("bucket `{name}` is linked to the second site; {NO_TTL}")));
+        }
         Ok(())
     }
 

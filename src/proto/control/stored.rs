@@ -26,6 +26,7 @@ use crate::sources::state::Sources;
 use crate::tasks::lives::Lives;
 use crate::tasks::state::Tasks;
 use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
 use ringfort_base::shared::Shared;
 
 /// Tags are stored: never change or reuse one.
@@ -41,6 +42,10 @@ const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
+const RESTORED: u32 = 12;
+const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
+/// It holds [`Site::without_ttl`], for which the stored form of the site has no room.
+const WITHOUT_TTL: u32 = 14;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -56,12 +61,16 @@ pub struct Sections {
     /// Their hashes and names, the latest first. They open nothing: they name the devices that still use them.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
+    /// When a whole backup was last restored here, or 0. New fences and version numbers begin above it.
+    pub restored_ms: u64,
+    /// The buckets from this one on were created at level 2.
+    pub first_bucket_of_level_two: Option<BucketId>,
 }
 
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens, fleets } = self;
+        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens, fleets, restored_ms, first_bucket_of_level_two } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),
@@ -74,6 +83,9 @@ impl Sections {
             (!settings.is_empty()).then(|| (SETTINGS, postcard::to_stdvec(settings))),
             (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_stdvec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_stdvec(fleets))),
+            (*restored_ms > 0).then(|| (RESTORED, postcard::to_stdvec(restored_ms))),
+            first_bucket_of_level_two.map(|first| (FIRST_BUCKET_OF_LEVEL_TWO, postcard::to_stdvec(&first))),
+            (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -93,6 +105,9 @@ impl Sections {
                 SETTINGS => sections.settings = whole(bytes)?,
                 REMOVED_TOKENS => sections.removed_tokens = whole(bytes)?,
                 FLEETS => sections.fleets = whole(bytes)?,
+                RESTORED => sections.restored_ms = whole(bytes)?,
+                FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(whole(bytes)?),
+                WITHOUT_TTL => sections.site.without_ttl = whole(bytes)?,
                 _ => return None,
             }
         }

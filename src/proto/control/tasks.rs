@@ -26,9 +26,9 @@ impl State {
             if let Some(old) = releases.find(|it| release::is_one(it) && release::is_newer(FIRST, it)) {
                 return Err(TaskError::OldRelease(old.to_owned()).into());
             }
-            // A lost control state may have had tasks. The layout's version has jumped once for each such loss.
-            let floor = self.layout.version / FENCE_JUMP * FENCE_JUMP;
-            (tasks.fence_floor, tasks.revision) = (floor, floor);
+            // A lost control state may have had tasks.
+            tasks.fence_floor = self.fence_floor();
+            tasks.revision = self.recoveries() * FENCE_JUMP;
         }
         let applied = tasks.apply(command)?;
         self.tasks = tasks.into();

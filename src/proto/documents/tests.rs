@@ -41,7 +41,7 @@ proptest! {
                 3 => DocumentCommand::Archive { name, number: ahead % step + 1 },
                 _ => DocumentCommand::Seal { at_ms },
             };
-            if documents.apply(command).is_err() {
+            if documents.apply(command, 0).is_err() {
                 prop_assert!(kind == 2 && documents == before);
             }
             let now: Vec<_> = (0..=documents.sealed_ms).map(|ms| at(&documents, ms)).collect();
@@ -56,31 +56,31 @@ proptest! {
 #[test]
 fn a_change_under_a_staged_version_needs_its_author_to_know_of_it() {
     let mut documents = Documents::default();
-    documents.apply(put("one", None, Some(0), DAY_MS)).unwrap();
+    documents.apply(put("one", None, Some(0), DAY_MS), 0).unwrap();
     let staged = put("two", Some(3 * DAY_MS), None, DAY_MS);
-    assert_eq!(documents.apply(staged.clone()), Ok(Applied::VersionAdded(2)));
-    assert_eq!(documents.apply(staged), Ok(Applied::Unchanged));
-    assert_eq!(reason(documents.apply(put("fix", None, None, 2 * DAY_MS))), Reason::VersionNeeded);
-    assert_eq!(reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS))), Reason::VersionChanged);
-    assert_eq!(reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS))), Reason::Invalid);
-    assert_eq!(documents.apply(put("fix", None, Some(1), 2 * DAY_MS)), Ok(Applied::VersionAdded(3)));
-    assert_eq!(reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS))), Reason::VersionChanged);
+    assert_eq!(documents.apply(staged.clone(), 0), Ok(Applied::VersionAdded(2)));
+    assert_eq!(documents.apply(staged, 0), Ok(Applied::Unchanged));
+    assert_eq!(reason(documents.apply(put("fix", None, None, 2 * DAY_MS), 0)), Reason::VersionNeeded);
+    assert_eq!(reason(documents.apply(put("fix", None, Some(0), 2 * DAY_MS), 0)), Reason::VersionChanged);
+    assert_eq!(reason(documents.apply(put("fix", Some(DAY_MS), Some(2), 2 * DAY_MS), 0)), Reason::Invalid);
+    assert_eq!(documents.apply(put("fix", None, Some(1), 2 * DAY_MS), 0), Ok(Applied::VersionAdded(3)));
+    assert_eq!(reason(documents.apply(put("other", None, Some(1), 2 * DAY_MS), 0)), Reason::VersionChanged);
     assert_eq!([0, 1, 2, 3].map(|day| at(&documents, day * DAY_MS)), [None, Some(1), Some(3), Some(2)]);
     let cancel = |at_ms| DocumentCommand::Cancel { name: "t".to_owned(), number: 2, at_ms };
-    assert_eq!(reason(documents.apply(cancel(3 * DAY_MS))), Reason::Conflict);
-    assert_eq!(documents.apply(cancel(2 * DAY_MS)), Ok(Applied::Removed));
+    assert_eq!(reason(documents.apply(cancel(3 * DAY_MS), 0)), Reason::Conflict);
+    assert_eq!(documents.apply(cancel(2 * DAY_MS), 0), Ok(Applied::Removed));
     assert_eq!(at(&documents, 3 * DAY_MS), Some(3));
 }
 
 #[test]
 fn a_reset_undoes_the_seal_of_a_wrong_clock() {
     let mut documents = Documents::default();
-    documents.apply(put("one", None, None, DAY_MS)).unwrap();
-    documents.apply(put("two", None, None, 300 * DAY_MS)).unwrap();
+    documents.apply(put("one", None, None, DAY_MS), 0).unwrap();
+    documents.apply(put("two", None, None, 300 * DAY_MS), 0).unwrap();
     let staged = put("three", Some(3 * DAY_MS), None, 2 * DAY_MS);
-    assert_eq!(reason(documents.apply(staged.clone())), Reason::Conflict);
-    documents.apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }).unwrap();
-    documents.apply(staged).unwrap();
+    assert_eq!(reason(documents.apply(staged.clone(), 0)), Reason::Conflict);
+    documents.apply(DocumentCommand::ResetSeal { at_ms: 2 * DAY_MS }, 0).unwrap();
+    documents.apply(staged, 0).unwrap();
     assert_eq!([1, 2, 3, 300].map(|day| at(&documents, day * DAY_MS)), [1, 2, 3, 3].map(Some));
 }
 
@@ -105,7 +105,7 @@ fn documents_have_these_bytes() {
     let (mut state, command) = (State::default(), put("one", Some(7), Some(0), 5));
     let head = postcard::to_stdvec(&state).unwrap();
     assert!(matches!(state.apply(Command::Document(command.clone())), Err(Refused::Level(_))));
-    state.sections.documents.apply(command.clone()).unwrap();
+    state.sections.documents.apply(command.clone(), 0).unwrap();
     let bytes = postcard::to_stdvec(&state).unwrap();
     let stored =
         [codec::hex(&Command::Document(command).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];

@@ -29,6 +29,7 @@ use crate::sinks::saved::SavedChange;
 use ringfort_base::checksum::Running;
 use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
 use ringfort_base::{codec, compressed};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::Definition;
@@ -37,10 +38,14 @@ use ringfort_proto::sources;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// The newest format. It adds what needs format level 1, which a reader of format 1 would skip in silence.
-pub const FORMAT: u32 = 2;
-/// A cluster below level 1 writes this one, so that release 0.2.0 can restore its backups after a rollback.
-pub const BASE_FORMAT: u32 = 1;
+/// The newest format. Format 2 adds what needs format level 1, and format 3 allows gaps in the numbers of a document's versions.
+pub const FORMAT: u32 = of_level(Level::NEWEST);
+
+/// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
+#[must_use]
+pub const fn of_level(level: Level) -> u32 {
+    level.0 as u32 + 1
+}
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 

@@ -23,6 +23,7 @@ use crate::kv::import::storing::{Progress, Storing};
 use crate::kv::import::{ImportProgress, ImportReport, exported};
 use crate::worker;
 use ringfort_base::time;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
@@ -180,6 +181,7 @@ impl Backups {
         if options.bucket.is_none() {
             let fits = manage::check_restore(&self.control.state(), &contents.fleets);
             fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
+            self.control.require_level(caller, Level::TWO).await?;
         }
         let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
         let what = format!("restores a backup of {}", contents.made());
@@ -210,6 +212,9 @@ impl Restore {
         let sources = std::mem::take(&mut contents.access.sources);
         let sinks = std::mem::take(&mut contents.access.sinks);
         let settings = std::mem::take(&mut contents.access.settings);
+        if is_whole {
+            backups.control.order(&caller, Command::RaiseFloors { at_ms: backups.cluster.time_ms() }).await?;
+        }
         // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
         // buckets that are half full.
         let mut access = is_whole.then_some((contents.access, contents.fleets));
@@ -276,11 +281,14 @@ impl Backups {
         let read = worker::block("restoring documents", move || {
             file.rewind().map_err(refused)?;
             let (mut reader, mut kept) = (Reader::open(&file).map_err(refused)?, Vec::new());
+            let mut last_numbers = BTreeMap::new();
             while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
                 let Part::Version(saved) = *part else { continue };
                 let named = format!("document {}", saved.document);
+                let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
                 backups.control.recheck(&caller)?;
-                if !kept.contains(&named) && !runtime.block_on(Box::pin(backups.documents.restore(&caller, saved)))? {
+                let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
+                if !kept.contains(&named) && !runtime.block_on(restore)? {
                     kept.push(named);
                 }
             }

@@ -1,0 +1,41 @@
+//! Keeps fences and the version numbers of documents from repeating when a cluster has lost a part of its past.
+//!
+//! Clients remember numbers that a backup or a recovered control state does not know, also of tasks, registers and documents
+//! that were created later. So all new numbers begin above a floor. A restore sets it by the clock, which runs faster than any
+//! number is used. A recovery raises it by a jump.
+
+use super::format::Level;
+use super::{Applied, State};
+use crate::register::floor_after_restore;
+use crate::tasks::state::FENCE_JUMP;
+
+/// More than all documents together may have versions.
+const VERSION_JUMP: u64 = 1_000_000;
+
+impl State {
+    pub(super) fn raise_floors(&mut self, at_ms: u64) -> Applied {
+        self.sections.restored_ms = self.sections.restored_ms.max(at_ms);
+        if self.tasks.is_used() {
+            self.tasks.fence_floor = self.tasks.fence_floor.max(self.fence_floor());
+        }
+        Applied::Changed
+    }
+
+    /// How often the control state was lost. The layout's version jumps once for each loss.
+    pub(super) fn recoveries(&self) -> u64 {
+        self.layout.version / FENCE_JUMP
+    }
+
+    /// The fences of a new task or register are above it.
+    pub(super) fn fence_floor(&self) -> u64 {
+        floor_after_restore(0, self.sections.restored_ms).saturating_add(self.recoveries() * FENCE_JUMP)
+    }
+
+    /// The number of a document's next version is above it. Releases below level 2 allow no gap in the numbers.
+    pub(super) fn version_floor(&self) -> u64 {
+        if self.level() < Level::TWO {
+            return 0;
+        }
+        self.sections.restored_ms.saturating_add(self.recoveries() * VERSION_JUMP)
+    }
+}
