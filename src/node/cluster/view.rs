@@ -7,6 +7,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::Node;
 use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
@@ -20,7 +22,7 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::key;
+use ringfort_proto::kv::key::{self, IndexKey};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::log::book::Log;
 use ringfort_proto::log::entry::Addressees;
@@ -90,6 +92,8 @@ pub struct View {
     pub index: u64,
     pub state: Arc<State>,
     buckets: HashMap<BucketId, Known>,
+    /// See [`View::operation_scope`].
+    name_hashes: HashMap<BucketId, u64>,
     /// Buckets that an unfinished restore keeps closed.
     closed: BTreeSet<String>,
     /// The source that owns each mirrored bucket.
@@ -106,7 +110,19 @@ impl View {
         let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
         let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
-        Self { index, logs: state.logs(), state, buckets, closed, mirrors }
+        let first = state.sections.first_bucket_of_level_two;
+        let newer = state.user_buckets().filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
+        let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
+        Self { index, logs: state.logs(), state, buckets, name_hashes, closed, mirrors }
+    }
+
+    /// The bytes that make an `Idempotency-Key` that of one key. They come from the bucket's name, so that a second site
+    /// recognises a retry. A bucket from below level 2 keeps its number, or a retry across the update would count twice.
+    pub(crate) fn operation_scope(&self, place: &IndexKey) -> Vec<u8> {
+        match self.name_hashes.get(&place.bucket()) {
+            Some(name) => [&name.to_le_bytes(), place.user_key()].concat(),
+            None => place.as_bytes().to_vec(),
+        }
     }
 
     /// Refuses a write that would go round the fences of a register.

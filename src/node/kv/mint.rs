@@ -127,7 +127,8 @@ impl Keys {
                     let Some((object, dot)) = seen else { return Decision::Confirm(Err(NodeError::Unknown)) };
                     let version =
                         Version { object, dot, context, stamp, is_repeat: true, replaces: Vec::new(), entry: None };
-                    self.decide(place, update, log.filter(|_| self.0.answered.find(update.op).is_none()), version)
+                    let is_answered = || self.0.answered.find((place.bucket(), update.op)).is_some();
+                    self.decide(place, update, log.filter(|_| !is_answered()), version)
                 }
                 (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }

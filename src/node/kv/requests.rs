@@ -404,7 +404,7 @@ impl Keys {
         let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
         let (op, keyed, lives) = match options.idempotency {
             Some(name) => {
-                let id = checksum::sha256_16(&[place.as_bytes(), b"\0", &name]);
+                let id = checksum::sha256_16(&[&self.view().operation_scope(place), b"\0", &name]);
                 (OpId(u128::from_le_bytes(id)), true, KEYED_OP_TTL)
             }
             None => (self.0.ops.next(), false, OPERATION_BUDGET),

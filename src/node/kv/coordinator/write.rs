@@ -42,7 +42,7 @@ impl Keys {
         let version = version.ok_or(NodeError::Unknown)?;
         let (tell, told) = oneshot::channel();
         if version.is_repeat
-            && let Some(done) = self.0.answered.find(wanted.update.op)
+            && let Some(done) = self.0.answered.find((wanted.place.bucket(), wanted.update.op))
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
@@ -292,7 +292,7 @@ impl Run {
                 let (update, context) = (&self.wanted.update, self.version.context.clone());
                 let done = Done { context, stamp: self.version.stamp, acked_by };
                 if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
-                    kv.0.answered.keep(update.op, done.clone());
+                    kv.0.answered.keep((self.wanted.place.bucket(), update.op), done.clone());
                 }
                 Ok(done)
             }
