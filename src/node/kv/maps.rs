@@ -100,12 +100,12 @@ impl Keys {
                 self.put_into(view, bucket, key, action, options).await
             }
             (Action::Delete, Some((_, strong))) => {
-                // What could refuse the second half is checked before the first. A minority fails at the first.
-                Self::check_write(view, bucket, &IndexKey::new(bucket.id, key), &options)?;
-                self.update_of(bucket, &IndexKey::new(bucket.id, key), Action::Delete, options.clone())?;
-                self.put_into(view, strong, key, Action::Delete, for_strong).await?;
-                let rest = self.put_into(view, bucket, key, action, options).await;
-                rest.map_err(|_half_done| NodeError::OutcomeUnknown { acked_by: Vec::new() })
+                // The merged fields go first, because many things can refuse that half, such as a full log. The other half
+                // needs only a majority, and this read shows that there is one.
+                self.read_strong(&IndexKey::new(strong.id, key)).await?;
+                let receipt = self.put_into(view, bucket, key, action, options).await?;
+                let rest = self.put_into(view, strong, key, Action::Delete, for_strong).await;
+                rest.map(|_| receipt).map_err(|_half_done| NodeError::OutcomeUnknown { acked_by: Vec::new() })
             }
             (Action::Put { .. } | Action::Delete, None) => self.put_into(view, bucket, key, action, options).await,
         }
