@@ -170,7 +170,7 @@ pub(super) fn assemble(
         tasks,
         documents,
         watches,
-        topics: Topics::open(options.data.clone()),
+        topics: Topics::open(cluster.clone(), options.data.clone()),
         backups,
         stopping,
         clock,

@@ -1,5 +1,6 @@
 //! The keys of appended values. Each is a UUID of version 7 (RFC 9562), whose text sorts by time.
 
+use crate::diagnostics::dates;
 use ringfort_base::{checksum, codec};
 
 /// Bytes of the longest key behind its prefix.
@@ -7,7 +8,11 @@ pub const NAME_BYTES_MAX: usize = 45;
 /// Below the milliseconds stands a counter, as in method 1 of the RFC.
 const COUNTER_BITS: u32 = 12;
 
-/// Gives one node's keys in rising order, whatever its clock does.
+/// Keys go on rising through a step back of the clock up to this size. After a larger one they follow the clock, or one
+/// wrong date would keep this node's keys behind those of all others until that date.
+pub const STEP_BACK_MS_MAX: u64 = dates::AHEAD_MS_MAX;
+
+/// Gives one node's keys in rising order.
 #[derive(Debug, Clone, Copy)]
 pub struct Sequence {
     last: u64,
@@ -22,6 +27,9 @@ impl Sequence {
 
     /// The next key, and the time in it.
     pub fn next(&mut self, now_ms: u64, random: u64) -> (String, u64) {
+        if dates::is_future(self.last >> COUNTER_BITS, now_ms) {
+            self.last = 0;
+        }
         self.last = (self.last + 1).max(now_ms << COUNTER_BITS);
         let (ms, counter) = (self.last >> COUNTER_BITS, self.last % (1 << COUNTER_BITS));
         (text(u128::from(ms) << 80 | u128::from(counter) << 64 | u128::from(random), 7), ms)
@@ -55,18 +63,29 @@ pub fn name_of_retries(idempotency_key: &[u8], operation: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{NAME_BYTES_MAX, Sequence, name_of_retries};
+    use super::{NAME_BYTES_MAX, STEP_BACK_MS_MAX, Sequence, name_of_retries};
 
     /// The example of RFC 9562, A.6.
     const EXAMPLE: &str = "017f22e2-79b0-7cc3-98c4-dc0c0c07398f";
 
     #[test]
-    fn keys_rise_also_when_the_clock_stands_or_steps_back() {
+    fn keys_rise_also_when_the_clock_stands_or_shows_a_year_before_2026() {
         let (mut sequence, now_ms) = (Sequence::from(0), 0x017f_22e2_79b0);
         let times = [now_ms; 0xcc4].into_iter().chain([now_ms - 86_400_000; 5000]).chain([now_ms + 9]);
         let keys: Vec<String> = times.map(|now_ms| sequence.next(now_ms, 0x18c4_dc0c_0c07_398f).0).collect();
         assert!(keys.is_sorted_by(|one, next| one < next));
         assert_eq!(keys[0xcc3], EXAMPLE);
+    }
+
+    #[test]
+    fn keys_follow_a_large_correction_of_the_clock_and_rise_through_a_small_one() {
+        let now_ms = 1_800_000_000_000;
+        for (ahead_ms, next_ms) in [(365 * 86_400_000, now_ms), (STEP_BACK_MS_MAX, now_ms + STEP_BACK_MS_MAX)] {
+            let mut sequence = Sequence::from(0);
+            sequence.next(now_ms + ahead_ms, 0);
+            assert_eq!(sequence.next(now_ms, 0).1, next_ms);
+            assert_eq!(Sequence::from(now_ms + ahead_ms).next(now_ms, 0).1, next_ms, "after a restart");
+        }
     }
 
     #[test]
