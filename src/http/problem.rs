@@ -176,6 +176,7 @@ impl From<NodeError> for Problem {
             NodeError::Interrupted { source, .. } | NodeError::RestoreStopped(source) => {
                 Self { detail, outcome: None, ..Self::from(*source) }
             }
+            NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
             NodeError::OtherSite(_) => new(StatusCode::BAD_GATEWAY, "other_site"),
             NodeError::Unsuitable(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "unsuitable"),
             NodeError::BadConfig(_) => new(StatusCode::UNPROCESSABLE_ENTITY, "bad_config"),

@@ -27,6 +27,9 @@ pub enum NodeError {
     Restoring { name: String },
     #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
     RestoreStopped(Box<NodeError>),
+    /// `named` has the first of them, each with its reason.
+    #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
+    RestoreIncomplete { count: u64, named: Vec<String> },
     /// The caller's rights are not enough; says which would be, and which there are.
     #[error("{0}")]
     Forbidden(String),

@@ -16,7 +16,7 @@ use crate::kv::admission::Permit;
 use crate::kv::export::columns::Columns;
 use crate::kv::export::table::CsvStyle;
 use crate::kv::import::exported;
-use crate::kv::import::exported::Origin;
+use crate::kv::import::exported::{Origin, Spacing};
 use crate::kv::list::Range;
 use crate::kv::list::joined::Joined;
 use crate::kv::list::walk::Ready;
@@ -69,7 +69,7 @@ impl Keys {
             Form::Ndjson => {
                 let strong_fields = self.view().state.schema(bucket.id).strong.clone();
                 let origin = Origin { definition: bucket.definition.clone(), strong_fields };
-                Text::Lines { definition: Some(origin).filter(|it| !it.definition.is_usual()) }
+                Text::Lines { definition: Some(origin).filter(|it| !it.definition.is_usual()), spacing: Spacing::Flattened }
             }
             Form::Csv(style) => {
                 let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
@@ -102,7 +102,7 @@ impl Keys {
     /// All values of a bucket in any order, without its definition.
     pub(crate) fn rows_of(&self, bucket: &Bucket, place: Arc<Permit>) -> Lines {
         let walk = self.walk_all(bucket, Vec::new(), place).in_any_order();
-        Lines(Job { text: Text::Lines { definition: None }, walk, has_begun: false })
+        Lines(Job { text: Text::Lines { definition: None, spacing: Spacing::Exact }, walk, has_begun: false })
     }
 
     fn walk_all(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
@@ -179,6 +179,7 @@ enum Text {
     /// The definition goes into the first line.
     Lines {
         definition: Option<Origin>,
+        spacing: Spacing,
     },
     Table {
         columns: Columns,
@@ -217,10 +218,10 @@ impl Job {
 
     fn line(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
         match &mut self.text {
-            Text::Lines { definition } => {
+            Text::Lines { definition, spacing } => {
                 let live: Vec<&Sibling> = object.live(now_ms).collect();
                 let definition = if live.is_empty() { None } else { definition.take() };
-                exported::write(key, &live, now_ms, definition.as_ref(), to)
+                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
                     .map_err(|source| NodeError::Io { doing: "writing an export", source })
             }
             Text::Table { columns, style } => match only_value(key, object, now_ms)? {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time;
-use ringfort_proto::control::{Bucket, schemas};
+use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -71,8 +71,8 @@ impl Keys {
             return Err(Refusal::ConditionOnMap.into());
         }
         let strong = view.state.strong_fields(bucket.id);
-        if strong.is_some() && options.ttl_ms.is_some() {
-            return Err(NodeError::OutOfRange { field: "ttl", reason: schemas::NO_TTL.to_owned() });
+        if let Some(why) = options.ttl_ms.and_then(|_| view.state.why_no_ttl(bucket.id)) {
+            return Err(NodeError::OutOfRange { field: "ttl", reason: why.to_owned() });
         }
         let for_strong = WriteOptions { idempotency: options.idempotency.clone(), ..WriteOptions::default() };
         match (&action, strong) {

@@ -9,14 +9,14 @@ use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::entries::Logged;
 use ringfort_base::codec::Blob;
-use ringfort_base::id::BucketId;
+use ringfort_base::id::{BucketId, Incarnation};
 use ringfort_base::limits::MEMORY_GRACE;
-use ringfort_base::time;
+use ringfort_base::{rng, time};
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_proto::kv::causal::{Context, Dot};
+use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::apply::Outcome;
-use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply};
+use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply, restored};
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::{self, Addressees};
 use ringfort_store::partition::{Decision, Next, Pending};
@@ -187,6 +187,15 @@ impl Keys {
             self.0.store.update(&logged.place, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
         version.entry = Some(Box::new(logged));
         Ok(pending)
+    }
+
+    /// The object of a restored key, for a merge. It has an actor of its own, because no partition counts its dots.
+    pub(super) fn mint_restored(&self, place: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
+        let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
+        let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
+        let now_ms = time::wall_ms();
+        let stamp = Stamp::after(now_ms, self.0.store.purged(place.partition()));
+        Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 
     fn next_version(&self, bucket: BucketId, Next { counter, above }: Next) -> NewVersion {

@@ -12,6 +12,7 @@ use crate::kv::bucket::{Definition, Kind};
 use crate::kv::index::{self, INDEXES_MAX, Index};
 use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
 use crate::kv::{key, pointer};
+use crate::site;
 
 /// Of one bucket. A read names them in a header.
 pub const STRONG_FIELDS_MAX: usize = 16;
@@ -112,6 +113,14 @@ impl State {
     pub fn strong_fields(&self, bucket: BucketId) -> Option<(&BTreeSet<String>, &Bucket)> {
         let names = Some(&self.schema(bucket).strong).filter(|names| !names.is_empty())?;
         Some((names, self.buckets.get(&strong_bucket(bucket))?))
+    }
+
+    /// Why the records of this map take no TTL; none if they do.
+    #[must_use]
+    pub fn why_no_ttl(&self, map: BucketId) -> Option<&'static str> {
+        let is_this = |name: &String| self.buckets.get(name).is_some_and(|bucket| bucket.id == map);
+        let is_linked = self.sections.site.without_ttl.iter().any(is_this);
+        self.strong_fields(map).map(|_| NO_TTL).or(is_linked.then_some(site::NO_TTL))
     }
 
     pub fn indexes(&self) -> impl Iterator<Item = Index> {

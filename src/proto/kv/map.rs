@@ -211,13 +211,33 @@ fn first_write(counter: u64) -> Write<'static> {
     Write { dot: Dot { actor, counter }, stamp: Stamp(counter), seen: None }
 }
 
-/// The JSON that a read gives after a `PUT` of this.
+/// The fields of a JSON object, however many and large they are.
+fn fields_set_by(write: &Write<'_>, body: &[u8]) -> Result<Field, Refusal> {
+    let mut root = Field::default();
+    let set = patch::object(body).and_then(|json| root.set(&json, 0, write));
+    set.map(|()| root).map_err(|fault| Refusal::Field { edit: None, fault })
+}
+
+/// The JSON that a read would give after a `PUT` of this, if a record had no limit of size.
 ///
 /// # Errors
-/// As that `PUT`.
+/// It is no JSON object, or too deep.
 pub fn normal(body: &[u8]) -> Result<String, Refusal> {
+    Ok(fields_set_by(&first_write(1), body)?.json().unwrap_or_default())
+}
+
+/// # Errors
+/// As a `PUT` of this to a new key.
+pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
     let put = Action::Put { content_type: String::new(), body: Blob(body.to_vec().into()), ttl_ms: None };
-    change(&mut Field::default(), &put, &first_write(1), 0).map(Option::unwrap_or_default)
+    change(&mut Field::default(), &put, &first_write(1), 0).map(drop)
+}
+
+/// The siblings of a record with this JSON, whatever its size.
+pub(super) fn restored(body: &[u8], (stamp, dot): (Stamp, Dot), ends_ms: Option<u64>) -> Result<Vec<Sibling>, Refusal> {
+    let root = fields_set_by(&Write { dot, stamp, seen: None }, body)?;
+    let record = Record { root, ends: Some((stamp, ends_ms)) };
+    Ok(record.siblings(record.root.json(), (stamp, dot)))
 }
 
 /// Applies a patch to plain JSON, which is how the owners of strong fields hold them. None if no field is left.

@@ -20,6 +20,7 @@ use ringfort_base::{checksum, codec, time};
 pub mod apply;
 pub mod coding;
 pub mod merge;
+pub mod restored;
 #[cfg(test)]
 mod tests;
 

@@ -27,7 +27,7 @@ use crate::documents::backup::SavedVersion;
 use crate::fleets::manage::SavedFleet;
 use crate::sinks::saved::SavedChange;
 use ringfort_base::checksum::Running;
-use ringfort_base::limits::EXPORTED_LINE_BYTES_MAX;
+use ringfort_base::limits::MERGED_BYTES_MAX;
 use ringfort_base::{codec, compressed};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::LayoutCommit;
@@ -47,6 +47,8 @@ pub const fn of_level(level: Level) -> u32 {
     level.0 as u32 + 1
 }
 
+/// Room for the largest object that a merge can produce, in base64.
+const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// What a file says of itself.
@@ -240,7 +242,7 @@ impl<'r> Reader<'r> {
     /// One sentence: what is wrong with the file.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
-        let most = EXPORTED_LINE_BYTES_MAX as u64;
+        let most = LINE_BYTES_MAX;
         (&mut self.from).take(most).read_until(b'\n', &mut self.line).map_err(damaged)?;
         if self.line.last() != Some(&b'\n') {
             let is_long = self.line.len() as u64 == most;

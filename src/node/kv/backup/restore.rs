@@ -20,7 +20,7 @@ use crate::kv::backup::refused;
 use crate::kv::import;
 use crate::kv::import::row_write::ExistingRow;
 use crate::kv::import::storing::{Progress, Storing};
-use crate::kv::import::{ImportProgress, ImportReport, exported};
+use crate::kv::import::{ImportProgress, ImportReport, RowError, exported};
 use crate::worker;
 use ringfort_base::time;
 use ringfort_proto::control::format::Level;
@@ -194,16 +194,21 @@ impl Restore {
     /// Puts everything in place, and returns when it is on disk. It stops when the receiver of `to` is gone.
     ///
     /// # Errors
-    /// [`NodeError::RestoreStopped`]: the buckets stay closed.
+    /// [`NodeError::RestoreStopped`]: the buckets stay closed. [`NodeError::RestoreIncomplete`]: they are open, but lack rows.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        self.fill(to).await.map_err(|error| {
+        let (report, rows) = self.fill(to).await.map_err(|error| {
             // The line of a row means nothing to the reader of a restore.
             let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
             NodeError::RestoreStopped(error)
-        })
+        })?;
+        if rows.rejected == 0 {
+            return Ok(report);
+        }
+        let named = rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}"));
+        Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
     }
 
-    async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
+    async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
         let Self { backups, caller, file, options, mut contents, place, claim } = self;
         let (heads, is_whole) = (contents.wanted(&options), options.bucket.is_none());
         let names = heads.iter().map(|head| head.name.clone()).collect();
@@ -255,7 +260,7 @@ impl Restore {
             report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
         }
         claim.open(&buckets).await?;
-        Ok(report)
+        Ok((report, stored))
     }
 
     /// The same where nobody wants to hear of it on the way.
@@ -414,13 +419,16 @@ fn store(
     let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
     let (mut reader, mut buckets, mut current) =
         (Reader::open(file).map_err(refused)?, buckets.iter(), None::<&Bucket>);
-    while let Some(line) = reader.next_line().map_err(refused)? {
+    let mut name = String::new();
+    loop {
+        let number = reader.number() + 1;
+        let Some(line) = reader.next_line().map_err(refused)? else { return storing.finish() };
         match line {
             Line::Value(text) => {
                 let Some(bucket) = current else { continue };
                 claim.check_writable(bucket)?;
                 let (entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
-                storing.entry(0, entry, &String::new)?;
+                storing.restored(number, &name, entry)?;
             }
             Line::Part(part) => {
                 if let (Part::Refused { .. }, Some(register)) = (&*part, current) {
@@ -431,9 +439,9 @@ fn store(
                 current = if options.wants(&head.name) { buckets.next() } else { None };
                 if let Some(bucket) = current {
                     storing.turn_to(bucket.clone())?;
+                    name = head.name;
                 }
             }
         }
     }
-    storing.finish()
 }

@@ -1,4 +1,4 @@
-//! Merges objects that another cluster has minted on a write quorum of their owners. Any node can do it.
+//! Merges whole objects, from a second site or a backup, on a write quorum of their owners. Any node can do it.
 
 use std::collections::BTreeMap;
 
@@ -29,10 +29,8 @@ pub(crate) struct Foreign {
 
 impl Keys {
     /// Whether each object is durable on a quorum. One that is not met a purge or a new layout, and must be read again.
-    ///
-    /// # Errors
-    /// Too few owners take one of them.
-    pub(crate) async fn absorb(&self, view: &View, all: &[Foreign]) -> Result<Vec<bool>, NodeError> {
+    /// An error says that too few owners take it.
+    pub(crate) async fn absorb(&self, view: &View, all: &[Foreign]) -> Vec<Result<bool, NodeError>> {
         let rules: Vec<_> = all.iter().map(|one| write_rules(view, &one.place, None).unwrap_or_default()).collect();
         let mut shares: BTreeMap<NodeId, Vec<(usize, &Foreign)>> = BTreeMap::new();
         for (share, rules) in all.iter().enumerate().zip(&rules) {
@@ -60,12 +58,13 @@ impl Keys {
             }
             let has_moved = now.assignment(one.place.partition()).epoch != view.assignment(one.place.partition()).epoch;
             let unmet = rules.iter().find(|rule| !rule.is_met(&held, 0));
-            if let Some(rule) = unmet.filter(|_| !has_moved && missed.iter().all(|(_, why)| *why == Merged::Refused)) {
-                return Err(NodeError::TooFewOwners { answered: held.len(), need: rule.need });
-            }
-            outcomes.push(unmet.is_none() && !has_moved && !held.is_empty());
+            let is_refused = !has_moved && missed.iter().all(|(_, why)| *why == Merged::Refused);
+            outcomes.push(match unmet {
+                Some(rule) if is_refused => Err(NodeError::TooFewOwners { answered: held.len(), need: rule.need }),
+                _ => Ok(unmet.is_none() && !has_moved && !held.is_empty()),
+            });
         }
-        Ok(outcomes)
+        outcomes
     }
 
     async fn absorb_here(&self, view: &View, share: &[(usize, &Foreign)]) -> Vec<Merged> {

@@ -62,10 +62,22 @@ fn also_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawV
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
+/// What becomes of a JSON value that has line ends, or spaces around it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Spacing {
+    /// It stays JSON, for the programs that read an export.
+    Flattened,
+    /// It is written as bytes. A device may check a signature or a hash of a restored value.
+    Exact,
+}
+
 /// Writes the live values of a key; nothing where there are none.
-pub fn write(key: &Key, live: &[&Sibling], now_ms: u64, bucket: Option<&Origin>, to: &mut Vec<u8>) -> io::Result<()> {
-    let mut values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
-    let texts: Vec<_> = values.iter_mut().map(|(sibling, (kind, body))| one_line(sibling, kind, &body.0)).collect();
+pub fn write(key: &Key, live: &[&Sibling], now_ms: u64, (bucket, spacing): (Option<&Origin>, Spacing), to: &mut Vec<u8>) -> io::Result<()> {
+    let values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
+    let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
+        one_line(sibling, kind, &body.0).filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
+    };
+    let texts: Vec<_> = values.iter().map(as_json).collect();
     let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {
         let bytes = text.is_none().then(|| codec::base64(&body.0));
         Line {

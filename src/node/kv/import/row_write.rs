@@ -1,7 +1,6 @@
 //! Writes one row of an import or a restore. The importing thread starts many rows, and waits for each of them later.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringfort_base::codec::Blob;
@@ -13,7 +12,9 @@ use crate::cluster::view::now_ms;
 use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::coordinator::WriteRequest;
+use crate::kv::coordinator::absorb::Foreign;
 use crate::kv::coordinator::write::PendingWrite;
+use crate::kv::import::rows::Entry;
 use crate::kv::mint::{Minted, Rule};
 use crate::worker;
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
@@ -33,6 +34,8 @@ const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
+/// How long a row that only a merge can produce is tried. It may have dozens of MiB.
+const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +56,12 @@ impl Effect {
 enum Need {
     Known(Effect),
     AskOwners(ExistingRow),
+}
+
+/// The strong fields of a record, and their place.
+struct StrongFields {
+    place: IndexKey,
+    patch: Patch,
 }
 
 /// A row on its way to the disks.
@@ -121,28 +130,11 @@ impl Keys {
     ) -> Result<RowWrite, NodeError> {
         let place = IndexKey::new(bucket.id, key);
         let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
-        let action = action.living(ttl_ms);
-        let update = Update {
-            kind: bucket.definition.kind,
-            action,
-            basis: match existing {
-                ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
-                ExistingRow::Beside => Basis::Read(Some(Context::default())),
-            },
-            condition: Condition::None,
-            op: self.0.ops.next(),
-            keyed: false,
-            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
-        };
+        let update = self.row_update(bucket.definition.kind, action.living(ttl_ms), existing);
         let view = self.view();
         let assignment = view.assignment(place.partition());
-        if let Some((names, strong)) = view.state.strong_fields(bucket.id) {
-            return Ok(self.write_both_in_task(
-                WriteRequest::new(place, update, None),
-                names,
-                IndexKey::new(strong.id, key),
-                existing,
-            ));
+        if view.state.strong_fields(bucket.id).is_some() {
+            return Ok(self.write_both_in_task(WriteRequest::new(place, update, None), existing));
         }
         if update.kind.is_strong() {
             let condition = if existing == ExistingRow::Keep { Condition::Absent } else { Condition::None };
@@ -164,7 +156,22 @@ impl Keys {
         Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))
     }
 
-    /// The same over several owners.
+    fn row_update(&self, kind: Kind, action: Action, existing: ExistingRow) -> Update {
+        Update {
+            kind,
+            action,
+            basis: match existing {
+                ExistingRow::Replace | ExistingRow::Keep => Basis::Current,
+                ExistingRow::Beside => Basis::Read(Some(Context::default())),
+            },
+            condition: Condition::None,
+            op: self.0.ops.next(),
+            keyed: false,
+            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
+        }
+    }
+
+    /// As [`Self::put_row`], over several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A row that replaces and differs here is written whatever others hold; they need not be asked.
         let is_there = |here: &Object| is_there(here, &wanted.update.action, existing, time::wall_ms());
@@ -184,46 +191,82 @@ impl Keys {
     }
 
     fn write_row_in_task(&self, wanted: WriteRequest, need: Need) -> RowWrite {
-        let (kv, (tell, told)) = (self.clone(), oneshot::channel());
-        worker::spawn("row of an import", async move {
-            let _nobody_waits = tell.send(kv.write_row(&wanted, need).await);
-        });
-        RowWrite::InTask(told)
+        let kv = self.clone();
+        in_task(async move { kv.write_row(&wanted, need).await })
     }
 
-    /// Writes a record and its strong fields, one after the other. Strong fields that the row does not have stay.
-    fn write_both_in_task(
-        &self,
-        mut wanted: WriteRequest,
-        names: &BTreeSet<String>,
-        strong: IndexKey,
-        existing: ExistingRow,
-    ) -> RowWrite {
-        let mut patch = Patch::default();
-        if let Action::Put { body, .. } = &mut wanted.update.action {
-            let merged;
-            (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
-            *body = Blob(merged.into_bytes().into());
-        }
-        let (kv, (tell, told)) = (self.clone(), oneshot::channel());
-        let write = async move {
+    /// Writes a record and its strong fields, one after the other.
+    fn write_both_in_task(&self, mut wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
+        let kv = self.clone();
+        in_task(async move {
+            let strong = kv.take_strong_fields(&wanted.place, &mut wanted.update.action)?;
             let effect = kv.write_row(&wanted, Need::AskOwners(existing)).await?;
-            let there = if patch.edits.is_empty() { return Ok(effect) } else { kv.read_place(&strong, None).await? };
-            let old = there.as_ref().and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
-            if old.is_some()
-                && (existing == ExistingRow::Keep
-                    || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
-            {
-                return Ok(effect);
+            kv.write_strong_fields(strong, existing, effect).await
+        })
+    }
+
+    /// Restores a key whose values are more or larger than a write may leave.
+    pub(crate) fn put_merged_row(&self, bucket: &Bucket, entry: Entry, existing: ExistingRow) -> RowWrite {
+        let Entry { key, mut values } = entry;
+        let kv = self.clone();
+        let place = IndexKey::new(bucket.id, &key);
+        let kind = bucket.definition.kind;
+        in_task(async move {
+            let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&place, first))?;
+            let is_kept = existing == ExistingRow::Keep
+                && Effect::of_writing_over(kv.read_place(&place, None).await?.as_deref()) == Effect::Changed;
+            if !is_kept {
+                kv.merge_row(place.clone(), kv.mint_restored(&place, kind, &values)?).await?;
             }
-            let update = Update { kind: Kind::Strong, action: Action::Patch(patch), ..wanted.update };
-            let effect = if effect == Effect::Unchanged { Effect::Changed } else { effect };
-            kv.write_row(&WriteRequest::new(strong, update, None), Need::Known(effect)).await
+            kv.write_strong_fields(strong, existing, if is_kept { Effect::Unchanged } else { Effect::Added }).await
+        })
+    }
+
+    async fn merge_row(&self, place: IndexKey, object: Object) -> Result<(), NodeError> {
+        let until_ms = now_ms() + time::millis(MERGED_ROW_BUDGET);
+        let mut row = [Foreign { place, object, floor: 0 }];
+        loop {
+            self.0.disk.check_space()?;
+            row[0].floor = self.0.store.floor(row[0].place.partition());
+            match self.absorb(&self.view(), &row).await.pop() {
+                Some(Ok(true)) => return Ok(()),
+                _ if now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
+                Some(Err(error)) => return Err(error),
+                Some(Ok(false)) | None => return Err(NodeError::Busy),
+            }
+        }
+    }
+
+    /// Takes the strong fields out of a record. None if it has none.
+    fn take_strong_fields(&self, place: &IndexKey, record: &mut Action) -> Result<Option<StrongFields>, NodeError> {
+        let view = self.view();
+        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(place.bucket()), record) else {
+            return Ok(None);
         };
-        worker::spawn("row of an import", async move {
-            let _nobody_waits = tell.send(Box::pin(write).await);
-        });
-        RowWrite::InTask(told)
+        let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
+        *body = Blob(merged.into_bytes().into());
+        let place = IndexKey::new(strong.id, &Key::new(place.user_key().to_vec())?);
+        Ok((!patch.edits.is_empty()).then_some(StrongFields { place, patch }))
+    }
+
+    /// Strong fields that the row does not have stay. `effect` is that of the merged fields.
+    async fn write_strong_fields(
+        &self,
+        fields: Option<StrongFields>,
+        existing: ExistingRow,
+        effect: Effect,
+    ) -> Result<Effect, NodeError> {
+        let Some(StrongFields { place, patch }) = fields else { return Ok(effect) };
+        let there = self.read_place(&place, None).await?;
+        let old = there.as_ref().and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
+        if old.is_some()
+            && (existing == ExistingRow::Keep || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
+        {
+            return Ok(effect);
+        }
+        let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
+        let effect = if effect == Effect::Unchanged { Effect::Changed } else { effect };
+        self.write_row(&WriteRequest::new(place, update, None), Need::Known(effect)).await
     }
 
     async fn write_row(&self, wanted: &WriteRequest, need: Need) -> Result<Effect, NodeError> {
@@ -249,6 +292,15 @@ impl Keys {
             }
         }
     }
+}
+
+fn in_task(write: impl Future<Output = Result<Effect, NodeError>> + Send + 'static) -> RowWrite {
+    let (tell, told) = oneshot::channel();
+    let write = Box::pin(write);
+    worker::spawn("row of an import", async move {
+        let _nobody_waits = tell.send(write.await);
+    });
+    RowWrite::InTask(told)
 }
 
 /// Owners that are slow for a moment must not end an import.

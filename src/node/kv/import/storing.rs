@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use ringfort_base::codec::Blob;
-use ringfort_proto::control::schemas;
 use ringfort_proto::kv::map;
 use tokio::sync::mpsc;
 
@@ -14,16 +13,20 @@ use crate::kv::import::row_write::{Effect, ExistingRow, RowWrite};
 use crate::kv::import::rows::Entry;
 use crate::kv::import::{ImportProgress, ImportReport, RowError};
 use crate::tasks::lease::LeaseWatch;
-use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::bucket::NO_TTL;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::object::apply::SIBLINGS_MAX;
 
 /// Errors an import lists; further ones are only counted.
 const IMPORT_ERRORS_MAX: usize = 100;
+
+/// What an object stores for a sibling beside its bytes: the dot, the stamp and the operation.
+const SIBLING_BYTES: usize = 160;
 
 /// Between two words of progress.
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
@@ -120,34 +123,42 @@ impl Storing {
         self.list(RowError { line, column: 1, reason }, text())
     }
 
+    /// Stores a row of an import, within the limits of a write.
     pub(crate) fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
-        let Entry { key, values } = entry;
+        match self.fitted(entry) {
+            Ok((entry, None)) => self.store_values(line, entry),
+            Ok((_, Some(reason))) | Err(reason) => self.reject(line, reason, text()),
+        }
+    }
+
+    /// Stores a row of a backup, also one that only a merge can produce.
+    pub(crate) fn restored(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
+        self.count()?;
+        let key = entry.key.clone();
+        match self.fitted(entry) {
+            // A write would take two equal siblings for one.
+            Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
+            Ok((entry, _)) => {
+                let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
+                let row = self.kv.put_merged_row(&self.bucket, entry, self.existing);
+                self.started(line, bytes + row.weight(&Action::Delete), row)
+            }
+            Err(reason) => {
+                let reason = format!("key `{}` of bucket `{bucket}`: {reason}", key.as_bytes().escape_ascii());
+                self.reject(line, reason, String::new())
+            }
+        }
+    }
+
+    fn store_values(&mut self, line: u64, Entry { key, values }: Entry) -> Result<(), NodeError> {
         let mut values = values.into_iter();
         let Some(first) = values.next() else {
             self.report.expired += 1;
             return Ok(());
         };
-        let kind = self.bucket.definition.kind;
-        if kind.is_strong() && matches!(first, Action::Put { ttl_ms: Some(_), .. }) {
-            self.report.rejected += 1;
-            return self.list(RowError { line, column: 1, reason: format!("the value expires, but {NO_TTL}") }, text());
-        }
         if values.len() == 0 {
-            return match self.fitted(first) {
-                Ok(value) => self.store(line, &key, value, self.existing),
-                Err(reason) => {
-                    self.report.rejected += 1;
-                    self.list(RowError { line, column: 1, reason }, text())
-                }
-            };
-        }
-        if kind != Kind::Siblings {
-            self.report.rejected += 1;
-            let count = values.len() + 1;
-            let reason =
-                format!("the key has {count} values side by side, and a bucket of kind {} keeps one", kind.name());
-            return self.list(RowError { line, column: 1, reason }, text());
+            return self.store(line, &key, first, self.existing);
         }
         self.wait_until(0)?;
         let unchanged = self.report.unchanged;
@@ -166,16 +177,49 @@ impl Storing {
         Ok(())
     }
 
-    /// A value as a map bucket would give it back, so that a second import finds it unchanged.
-    fn fitted(&self, value: Action) -> Result<Action, String> {
-        let (Kind::Map, Action::Put { body, ttl_ms, .. }) = (self.bucket.definition.kind, &value) else {
-            return Ok(value);
+    /// The row as its bucket would give it back, so that a second import finds it unchanged; and the limit of a write that
+    /// it exceeds. The error says why the bucket cannot hold it at all.
+    fn fitted(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
+        let kind = self.bucket.definition.kind;
+        let count = entry.values.len();
+        if count > 1 && kind != Kind::Siblings {
+            return Err(format!("the key has {count} values side by side, and a bucket of kind {} keeps one", kind.name()));
+        }
+        let excess = match (kind, entry.values.as_mut_slice()) {
+            (Kind::Strong | Kind::Register, [Action::Put { ttl_ms: Some(_), .. }]) => {
+                return Err(format!("the value expires, but {NO_TTL}"));
+            }
+            (Kind::Map, [record]) => self.fit_record(record)?,
+            (Kind::Siblings, siblings) => excess_of(siblings),
+            _ => None,
         };
-        if ttl_ms.is_some() && self.kv.view().state.strong_fields(self.bucket.id).is_some() {
-            return Err(format!("the value expires, but {}", schemas::NO_TTL));
+        Ok((entry, excess))
+    }
+
+    fn fit_record(&self, record: &mut Action) -> Result<Option<String>, String> {
+        let Action::Put { content_type, body, ttl_ms } = record else { return Ok(None) };
+        let view = self.kv.view();
+        if let Some(why) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
+            return Err(format!("the value expires, but {why}"));
         }
         let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
-        Ok(Action::Put { content_type: map::JSON.to_owned(), body: Blob(json.into_bytes().into()), ttl_ms: *ttl_ms })
+        // The merged fields and the strong ones each have the limits for themselves.
+        let within_limits = match view.state.strong_fields(self.bucket.id) {
+            Some((names, _)) => {
+                let (merged, strong) = map::split(&json, names);
+                map::patch_plain(None, &strong).map_err(|refusal| refusal.to_string())?;
+                map::check_put(merged.as_bytes())
+            }
+            None => map::check_put(json.as_bytes()),
+        };
+        map::JSON.clone_into(content_type);
+        *body = Blob(json.into_bytes().into());
+        Ok(within_limits.err().map(|refusal| refusal.to_string()))
+    }
+
+    fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
+        self.report.rejected += 1;
+        self.list(RowError { line, column: 1, reason }, row)
     }
 
     fn count(&mut self) -> Result<(), NodeError> {
@@ -198,13 +242,14 @@ impl Storing {
             }
         };
         match row {
-            Ok(row) => {
-                let weight = row.weight(&action);
-                self.weight += weight;
-                self.in_flight.push_back((line, weight, row));
-            }
-            Err(error) => self.ended(line, Err(error))?,
+            Ok(row) => self.started(line, row.weight(&action), row),
+            Err(error) => self.ended(line, Err(error)),
         }
+    }
+
+    fn started(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
+        self.weight += weight;
+        self.in_flight.push_back((line, weight, row));
         if self.weight >= IMPORT_BYTES_IN_FLIGHT {
             self.wait_until(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
@@ -234,10 +279,7 @@ impl Storing {
                 self.report.changed += 1;
             }
             Ok(Effect::Unchanged) => self.report.unchanged += 1,
-            Err(corrupt @ NodeError::Corrupt { .. }) => {
-                self.report.rejected += 1;
-                self.list(RowError { line, column: 1, reason: corrupt.to_string() }, String::new())?;
-            }
+            Err(corrupt @ NodeError::Corrupt { .. }) => self.reject(line, corrupt.to_string(), String::new())?,
             Err(stopped) => return Err(NodeError::Interrupted { line, source: Box::new(stopped) }),
         }
         Ok(())
@@ -249,4 +291,22 @@ impl Storing {
         }
         self.progress.to.blocking_send(ImportProgress::Rejected { error, row }).map_err(|_gone| NodeError::Unknown)
     }
+}
+
+/// Of a value in its object, rather too many.
+fn stored_bytes(value: &Action) -> usize {
+    if let Action::Put { content_type, body, .. } = value { content_type.len() + body.0.len() + SIBLING_BYTES } else { 0 }
+}
+
+/// Why writes cannot put these values side by side.
+fn excess_of(siblings: &[Action]) -> Option<String> {
+    let count = siblings.len();
+    let bytes = siblings.iter().map(stored_bytes).sum::<usize>();
+    (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX).then(|| {
+        format!(
+            "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} values or {} MiB; \
+             merge them first, or restore a backup",
+            RECORD_BYTES_MAX >> 20
+        )
+    })
 }

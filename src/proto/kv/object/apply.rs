@@ -16,7 +16,7 @@ use ringfort_base::limits::{KEYED_OP_TTL, RANDOM_OPS_MAX};
 use ringfort_base::{checksum, time};
 
 /// Concurrent values kept for one key; beyond it a writer is told to merge (409) rather than let the set grow.
-const SIBLINGS_MAX: usize = 64;
+pub const SIBLINGS_MAX: usize = 64;
 
 /// An `Idempotency-Key` this young is never forgotten to make room: the new write is refused instead.
 const RETRY_WINDOW_MS: u64 = 30_000;
