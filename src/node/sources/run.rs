@@ -147,9 +147,11 @@ impl Attempt<'_> {
         self.memory.keys_before_hold = None;
         // After a takeover the first runner may still have had writes on their way.
         let is_clean = self.lease.try_number == 1 && (self.run.counts.rejected == 0 || is_approved);
+        // If the bucket loses its TTL, the next run must take the expiry off these rows.
+        let stays = bucket.definition.ttl_ms.is_none();
         let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
         let imported = Imported { fence: self.lease.fence, bucket: bucket.id, hash, etag: facts.etag, rows };
-        self.memory.imported = is_clean.then_some(imported);
+        self.memory.imported = (is_clean && stays).then_some(imported);
         Ok(())
     }
 

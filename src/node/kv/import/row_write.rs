@@ -34,6 +34,8 @@ const IMPORT_TASK_WEIGHT: usize = IMPORT_BYTES_IN_FLIGHT / 512;
 
 /// Between two tries to write a row of an import.
 const ROW_PAUSE: Duration = Duration::from_millis(200);
+/// An expiry that a row names reaches the disk so much later, and is still the same.
+const EXPIRY_TOLERANCE_MS: u64 = 1000;
 /// How long a row that only a merge can produce is tried. It may have dozens of MiB.
 const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
@@ -45,9 +47,35 @@ pub(crate) enum Effect {
     Changed,
 }
 
-impl Effect {
-    fn of_writing_over(old: Option<&Object>) -> Self {
-        if old.is_some_and(|old| old.live(time::wall_ms()).next().is_some()) { Self::Changed } else { Self::Added }
+/// How a row compares with what its key holds.
+#[derive(Clone, Copy)]
+struct Comparison {
+    effect: Effect,
+    /// Also an unchanged row is written if it gets another expiry.
+    must_write: bool,
+}
+
+impl Comparison {
+    fn of(old: Option<&Object>, row: &Action, existing: ExistingRow) -> Self {
+        let now_ms = time::wall_ms();
+        let live: Vec<&Sibling> = old.into_iter().flat_map(|old| old.live(now_ms)).collect();
+        let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
+            (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
+                old_type == content_type && old_body == body
+            }
+            (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
+        };
+        let ends_alike = |sibling: &Sibling| match (sibling.expires_ms, row.ttl_ms()) {
+            (Some(old_ms), Some(ttl_ms)) => old_ms.abs_diff(now_ms.saturating_add(ttl_ms)) <= EXPIRY_TOLERANCE_MS,
+            (old_ms, ttl_ms) => old_ms == ttl_ms,
+        };
+        let (effect, must_write) = match (existing, live.iter().find(has_content)) {
+            _ if live.is_empty() => (Effect::Added, true),
+            (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => (Effect::Unchanged, false),
+            (ExistingRow::Replace, Some(same)) if live.len() == 1 => (Effect::Unchanged, !ends_alike(same)),
+            (ExistingRow::Replace | ExistingRow::Beside, _) => (Effect::Changed, true),
+        };
+        Self { effect, must_write }
     }
 }
 
@@ -144,11 +172,11 @@ impl Keys {
         if !self.is_alone(assignment) {
             return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
         }
-        let now_ms = time::wall_ms();
         let written = Cell::new(Effect::Added);
         let is_there = |old: &Object| {
-            written.set(Effect::of_writing_over(Some(old)));
-            is_there(old, &update.action, existing, now_ms)
+            let comparison = Comparison::of(Some(old), &update.action, existing);
+            written.set(comparison.effect);
+            !comparison.must_write
         };
         let Minted { version, pending } = self.mint(&view, &place, &update, Rule::Unless(&is_there))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
@@ -174,11 +202,10 @@ impl Keys {
     /// As [`Self::put_row`], over several owners.
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A row that replaces and differs here is written whatever others hold; they need not be asked.
-        let is_there = |here: &Object| is_there(here, &wanted.update.action, existing, time::wall_ms());
         let here =
             (existing == ExistingRow::Replace && self.owns(&wanted.place)).then(|| self.0.store.newest(&wanted.place));
-        let differs = here.and_then(Result::ok).filter(|here| !here.as_deref().is_some_and(is_there));
-        let known = differs.map(|here| Effect::of_writing_over(here.as_deref()));
+        let compared = here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
+        let known = compared.filter(|it| it.must_write).map(|it| it.effect);
         // In a bucket of siblings a write first reads what it replaces.
         if let Some(effect) = known
             && wanted.update.kind == Kind::Lww
@@ -214,7 +241,7 @@ impl Keys {
         in_task(async move {
             let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&place, first))?;
             let is_kept = existing == ExistingRow::Keep
-                && Effect::of_writing_over(kv.read_place(&place, None).await?.as_deref()) == Effect::Changed;
+                && kv.read_place(&place, None).await?.is_some_and(|old| old.live(time::wall_ms()).next().is_some());
             if !is_kept {
                 kv.merge_row(place.clone(), kv.mint_restored(&place, kind, &values)?).await?;
             }
@@ -274,11 +301,11 @@ impl Keys {
             Need::Known(effect) => effect,
             Need::AskOwners(existing) => {
                 let there = self.read_place(&wanted.place, None).await?;
-                if there.as_ref().is_some_and(|there| is_there(there, &wanted.update.action, existing, time::wall_ms()))
-                {
+                let comparison = Comparison::of(there.as_deref(), &wanted.update.action, existing);
+                if !comparison.must_write {
                     return Ok(Effect::Unchanged);
                 }
-                Effect::of_writing_over(there.as_deref())
+                comparison.effect
             }
         };
         // The time counts from here, as the importer may come late to a row that failed. The operation stays the same.
@@ -314,25 +341,10 @@ fn is_transient(error: &NodeError) -> bool {
 /// What an import does with a key that has a value already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingRow {
-    /// Replaces it, unless it is the same.
+    /// Replaces it, unless it is the same and ends at the same time.
     Replace,
     /// Leaves it: the import goes on after an interruption, and what others changed meanwhile stays.
     Keep,
     /// Leaves it and puts the new one beside it, unless it is there: these were concurrent values elsewhere.
     Beside,
-}
-
-fn is_there(old: &Object, action: &Action, existing: ExistingRow, now_ms: u64) -> bool {
-    let is_same = |sibling: &Sibling| match (&sibling.content, action) {
-        (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
-            old_type == content_type && old_body == body
-        }
-        (Content::Tombstone, _) | (_, Action::Delete | Action::Patch(_)) => false,
-    };
-    let mut live = old.live(now_ms);
-    match existing {
-        ExistingRow::Keep => live.next().is_some(),
-        ExistingRow::Replace => live.next().is_some_and(is_same) && live.next().is_none(),
-        ExistingRow::Beside => live.any(is_same),
-    }
 }
