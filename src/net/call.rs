@@ -5,7 +5,7 @@ pub mod session;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
@@ -21,9 +21,27 @@ use tokio_rustls::TlsConnector;
 
 use crate::resolve;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
+use ringfort_base::time;
 
 /// For a connection, and again for its handshake; then another node tries.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The longest `Retry-After` that is heeded. A wrong header must not stop a sender for days.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+
+/// How long a server wants no further request (RFC 9110, 10.2.3). A date counts from the server's own clock if it names that.
+#[must_use]
+pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
+    let date = |name| httpdate::parse_http_date(text(name)?).ok();
+    let wait = if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
+        Duration::from_secs(seconds)
+    } else {
+        let now = date(header::DATE).unwrap_or(UNIX_EPOCH + Duration::from_millis(time::wall_ms()));
+        date(header::RETRY_AFTER)?.duration_since(now).ok()?
+    };
+    Some(wait.min(RETRY_AFTER_MAX))
+}
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
@@ -144,7 +162,7 @@ impl Endpoint {
         Ok(Response { status: head.status, headers: head.headers, body, connection })
     }
 
-    /// Sends a POST without a body; returns the status and the beginning of the answer when that has ended.
+    /// Sends a POST without a body; returns the status, the beginning of the answer and its [`retry_after`].
     ///
     /// # Errors
     /// For people. The program may have got the request.
@@ -152,7 +170,7 @@ impl Endpoint {
         &self,
         stream: Box<dyn Stream>,
         headers: &[(&str, String)],
-    ) -> Result<(StatusCode, String), String> {
+    ) -> Result<(StatusCode, String, Option<Duration>), String> {
         let broke = |error: String| format!("the program gave no whole answer: {error}");
         let mut response = self.request(stream, Method::POST, headers, Bytes::new()).await.map_err(broke)?;
         let mut text = Vec::new();
@@ -160,7 +178,7 @@ impl Endpoint {
         while let Some(piece) = response.piece().await.map_err(broke)? {
             text.extend(piece.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
-        Ok((response.status, String::from_utf8_lossy(&text).trim().to_owned()))
+        Ok((response.status, String::from_utf8_lossy(&text).trim().to_owned(), retry_after(&response.headers)))
     }
 }
 
@@ -219,7 +237,9 @@ impl Response {
 
 #[cfg(test)]
 mod tests {
-    use super::Endpoint;
+    use hyper::header::{DATE, RETRY_AFTER};
+
+    use super::{Endpoint, retry_after};
 
     #[tokio::test]
     async fn an_answer_without_a_length_may_end_with_an_unclean_close() {
@@ -236,6 +256,17 @@ mod tests {
             let (answer, ()) = tokio::join!(endpoint.post(endpoint.connect(Vec::new()).await.unwrap(), &[]), program);
             assert_eq!(answer.is_ok(), is_whole, "{answer:?}");
         }
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_by_the_clock_of_the_server() {
+        let wait_s = |value: &str| {
+            let headers = [(DATE, "Sun, 06 Nov 1994 08:49:37 GMT"), (RETRY_AFTER, value)];
+            let headers = headers.into_iter().map(|(name, value)| (name, value.parse().unwrap())).collect();
+            retry_after(&headers).map(|wait| wait.as_secs())
+        };
+        let values = ["20", "999999", "Sun, 06 Nov 1994 08:50:37 GMT", "Sun, 06 Nov 1994 08:00:00 GMT", "soon", "-1"];
+        assert_eq!(values.map(wait_s), [Some(20), Some(3600), Some(60), None, None, None]);
     }
 
     #[test]

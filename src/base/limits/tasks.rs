@@ -23,3 +23,5 @@ pub const PATIENCE_MS: RangeInclusive<u64> = 3000..=3_600_000;
 pub const PATIENCE_MS_DEFAULT: u64 = 10_000;
 /// The patience of a node that calls a program. With an election it stays within the seven seconds of a takeover.
 pub const NODE_PATIENCE_MS: u64 = 4000;
+/// How long a failed try stays open for the `Retry-After` of its server. Its failure shows only afterwards.
+pub const TASK_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

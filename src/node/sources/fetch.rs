@@ -18,7 +18,7 @@ use crate::sources::run::Failure;
 use crate::worker;
 use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
-use ringfort_net::call::{Endpoint, Response};
+use ringfort_net::call::{self, Endpoint, Response};
 use ringfort_net::roots;
 use ringfort_proto::sources::definition::{Definition, Mode};
 use ringfort_proto::sources::guard::Trouble;
@@ -156,7 +156,10 @@ async fn download(
     match response.status {
         StatusCode::OK => {}
         StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
-        status => return Err(refusal(status)),
+        status => {
+            let retry_after = call::retry_after(&response.headers).unwrap_or_default();
+            return Err(Failure { retry_after, ..refusal(status) });
+        }
     }
     if source.definition.mode == Mode::Mirror && !response.has_end() {
         return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use crate::access::Caller;
 use crate::error::NodeError;
@@ -15,7 +16,7 @@ use crate::sources::fetch::Facts;
 use crate::sources::mirror::Vanished;
 use crate::sources::{Sources, fetch, mirror};
 use crate::tasks::lease::LeaseWatch;
-use ringfort_base::limits::TASK_POLL;
+use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::{Bucket, Command};
@@ -32,11 +33,13 @@ pub(super) struct Failure {
     trouble: Trouble,
     /// May quote the file.
     pub(super) detail: String,
+    /// How long the server wants no further request.
+    pub(super) retry_after: Duration,
 }
 
 impl Failure {
     pub(super) fn new(trouble: Trouble, detail: impl ToString) -> Self {
-        Self { trouble, detail: detail.to_string() }
+        Self { trouble, detail: detail.to_string(), retry_after: Duration::ZERO }
     }
 
     fn interrupted(error: NodeError) -> Self {
@@ -80,14 +83,19 @@ impl Sources {
         let mut attempt = Attempt { sources: self, name, source, lease, watch, run, memory };
         let ended = attempt.import(known).await;
         let Attempt { mut run, memory, .. } = attempt;
-        if let Err(Failure { trouble, detail }) = ended {
+        let mut wait = Duration::ZERO;
+        if let Err(Failure { trouble, detail, retry_after }) = ended {
             (run.trouble, run.detail) = (Some(trouble), detail);
+            wait = retry_after;
         }
+        // The try stays open meanwhile, so no machine begins another. A longer wait also ends the run.
+        tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
         run.detail.truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
         run.took_ms = time::millis(began.elapsed());
         self.tries.fetch_add(1, Ordering::Relaxed);
         self.rows_written.fetch_add(run.counts.added + run.counts.changed + run.counts.removed, Ordering::Relaxed);
-        let (outcome, is_last) = (run.outcome(), !run.trouble.is_some_and(Trouble::may_pass));
+        let outcome = run.outcome();
+        let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
         let end = End::new(outcome, &run.note(), self.cluster.time_ms());
         let report = Box::new(Report { fence: lease.fence, revision: source.revision, run, end, is_last, memory });
         let command = Command::Source(SourceCommand::Report { name: name.to_owned(), report });

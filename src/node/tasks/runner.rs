@@ -13,7 +13,8 @@ use crate::error::NodeError;
 use crate::tasks::TaskService;
 use crate::tasks::lease::{LeaseKeeper, LeaseWatch};
 use crate::worker;
-use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
+use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
+use ringfort_base::time;
 use ringfort_net::roots;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
@@ -163,6 +164,7 @@ impl TaskService {
     }
 
     async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
+        let began = time::mono();
         let connect = async {
             let endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
             let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
@@ -190,13 +192,20 @@ impl TaskService {
             ("ringfort-try", lease.try_number.to_string()),
             ("idempotency-key", key),
         ];
-        match endpoint.post(stream, &headers).await {
+        let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
+            Ok(answer) => answer,
+            Err(reason) => return (Outcome::Unknown, reason),
+        };
+        if status == StatusCode::ACCEPTED {
             // The program reports the end itself.
-            Ok((StatusCode::ACCEPTED, _)) => std::future::pending().await,
-            Ok((status, text)) if status.is_success() => (Outcome::Ok, text),
-            Ok((status, text)) if text.is_empty() => (Outcome::Failed, status.to_string()),
-            Ok((status, text)) => (Outcome::Failed, format!("{status}: {text}")),
-            Err(reason) => (Outcome::Unknown, reason),
+            return std::future::pending().await;
         }
+        if status.is_success() {
+            return (Outcome::Ok, text);
+        }
+        // The try stays open meanwhile, so no machine begins another. It must end within its limit.
+        let left = Duration::from_millis(definition.limit_ms).saturating_sub(began.elapsed() + BEAT);
+        sleep(retry_after.unwrap_or_default().min(TASK_RETRY_AFTER_MAX).min(left)).await;
+        (Outcome::Failed, if text.is_empty() { status.to_string() } else { format!("{status}: {text}") })
     }
 }
