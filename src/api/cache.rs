@@ -23,11 +23,11 @@ use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::cache::{Found, Lookup};
 use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::{Receipt, WriteOptions};
+use ringfort_node::kv::requests::Receipt;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{CONTENT_TYPE_BYTES_MAX, LEASE_MS, SOURCES_MAX};
 use ringfort_proto::kv::key::check_bucket_name;
-use ringfort_proto::kv::object::{Action, check_content_type};
+use ringfort_proto::kv::object::check_content_type;
 
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
 const ONE: &str = "/v1/cache/{bucket}/{*id}";
@@ -157,7 +157,7 @@ async fn write(
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored =
         node.cache().store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
-    let changed = "a source has changed since the ticket was given; nothing was stored; ask again";
+    let changed = "a source has changed or the result was dropped since the ticket was given; nothing was stored; ask again";
     stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
 }
 
@@ -170,7 +170,7 @@ async fn remove(
     let ((bucket, id), _known) = (path::bucket_and_id(uri.path())?, query(&uri)?);
     match kv::text(&headers, &TICKET)? {
         Some(ticket) => node.cache().give_back(node.cache().redeem(&caller, (bucket, id), ticket).await?).await,
-        None => drop(node.keys().put(&bucket, id, Action::Delete, WriteOptions::default()).await?),
+        None => node.cache().drop_result((bucket, id)).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }

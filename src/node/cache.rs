@@ -1,7 +1,8 @@
 //! The cache service gives results while their sources are unchanged, and one ticket at a time for a missing one.
-//! [`ringfort_proto::cache`] has the rules, and [`leases`] lets the other callers wait.
+//! [`ringfort_proto::cache`] has the rules, [`leases`] lets the other callers wait, and [`drops`] ends tickets.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,11 +24,12 @@ use ringfort_base::codec::Blob;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::cache::{Ask, Job, Leases, SOURCES_MAX, State, Ticket};
+use ringfort_proto::cache::{Ask, Job, LastDrop, Leases, SOURCES_MAX, State, Ticket};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, coding};
 
+mod drops;
 mod leases;
 
 /// Keeps computed results in ordinary buckets.
@@ -52,6 +54,19 @@ pub struct Question {
     /// Sorted, so that their order in a request does not matter.
     sources: Vec<(String, Vec<u8>)>,
     may_compute: bool,
+}
+
+impl Question {
+    fn job(&self, basis: Basis) -> Job {
+        basis.state.job(&self.place, basis.last_drop.unwrap_or_default())
+    }
+}
+
+/// What a computation starts from. Its result is stored only while this holds.
+#[derive(Clone, Copy)]
+pub struct Basis {
+    state: State,
+    last_drop: Option<LastDrop>,
 }
 
 /// A result as it is served.
@@ -106,10 +121,14 @@ impl Cache {
         }
         let place = self.place(&bucket, &id).await?;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;
-        Ok(Question { may_compute: caller.may_at(Need::WriteValues, &bucket, &id), bucket, id, place, sources })
+        let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
+        if may_compute {
+            Box::pin(self.start_drops(caller)).await;
+        }
+        Ok(Question { may_compute, bucket, id, place, sources })
     }
 
-    /// The question that a ticket was given for, and the state of its sources then.
+    /// The question that a ticket was given for, and its basis then.
     ///
     /// # Errors
     /// As [`Self::question`]; it is no ticket for this result.
@@ -118,13 +137,13 @@ impl Cache {
         caller: &Caller,
         (bucket, id): (String, Key),
         ticket: &str,
-    ) -> Result<(Question, State), NodeError> {
+    ) -> Result<(Question, Basis), NodeError> {
         let place = self.place(&bucket, &id).await?;
-        let Some(Ticket { sources, state }) = Ticket::decode(ticket, self.secret()?.reveal(), &place) else {
+        let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &place) else {
             let reason = "this cluster did not give it for this result; a GET that misses gives one".to_owned();
             return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
         };
-        Ok((self.question(caller, (bucket, id), sources).await?, state))
+        Ok((self.question(caller, (bucket, id), sources).await?, Basis { state, last_drop }))
     }
 
     fn secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
@@ -150,8 +169,8 @@ impl Cache {
         Ok(State::of(sources.iter().map(|(place, object)| (place, object.as_deref())), time::wall_ms()))
     }
 
-    /// The state of the sources, and the hit if there is one.
-    async fn read(&self, question: &Question) -> Result<(State, Option<Lookup>), NodeError> {
+    /// The hit, or else the basis for a computation.
+    async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
         let (state, stored) =
             Box::pin(try_join(self.state(question), self.keys.read_place(&question.place, None))).await?;
         let (stored, now_ms) = (stored.unwrap_or_default(), time::wall_ms());
@@ -165,7 +184,10 @@ impl Cache {
             Some(Lookup::Hit(found, stored.etag(now_ms)))
         });
         self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
-        Ok((state, hit))
+        Ok(match hit {
+            Some(hit) => ControlFlow::Break(hit),
+            None => ControlFlow::Continue(Basis { state, last_drop: Box::pin(self.last_drop(question)).await? }),
+        })
     }
 
     /// Answers without waiting for a computation.
@@ -174,65 +196,64 @@ impl Cache {
     /// Of a read.
     pub async fn look_up(&self, question: &Question) -> Result<Lookup, NodeError> {
         let job = match self.read(question).await? {
-            (_, Some(hit)) => return Ok(hit),
-            (state, None) => state.job(&question.place),
+            ControlFlow::Break(hit) => return Ok(hit),
+            ControlFlow::Continue(basis) => question.job(basis),
         };
         if !self.ask(question, job, if question.may_compute { Ask::Take } else { Ask::Look }).await? {
             return Ok(Lookup::Computing(job));
         }
         // The lease is also free when its holder has stored the result since the first read.
         let again = self.read(question).await;
-        let is_unchanged = matches!(&again, Ok((state, None)) if state.job(&question.place) == job);
+        let is_unchanged = matches!(&again, Ok(ControlFlow::Continue(basis)) if question.job(*basis) == job);
         if question.may_compute && !is_unchanged {
             self.release(question, job).await;
         }
         Ok(match again? {
-            (_, Some(hit)) => hit,
-            (_, None) if !question.may_compute => Lookup::Miss(None),
-            (state, None) => {
+            ControlFlow::Break(hit) => hit,
+            ControlFlow::Continue(_) if !question.may_compute => Lookup::Miss(None),
+            ControlFlow::Continue(basis) => {
                 // Only one more try, or sources that change all the time would keep this caller here.
-                let job = state.job(&question.place);
+                let job = question.job(basis);
                 if !is_unchanged && !self.ask(question, job, Ask::Take).await? {
                     return Ok(Lookup::Computing(job));
                 }
                 self.tickets.fetch_add(1, Ordering::Relaxed);
-                let ticket = Ticket { sources: question.sources.clone(), state };
+                let ticket = Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
                 Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.place)))
             }
         })
     }
 
-    /// Stores the result of a ticket. None if its sources have changed.
+    /// Stores the result of a ticket. None if its sources have changed, or it was dropped.
     ///
     /// # Errors
     /// Of a read or a write.
     pub async fn store(
         &self,
-        (question, state): (Question, State),
+        (question, basis): (Question, Basis),
         found: Found,
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
-        let content_type = coding::join(&state.mark(&found.content_type), &found.coding)
+        let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
             .map_err(|bad| NodeError::OutOfRange { field: "Content-Encoding", reason: bad.to_string() })?;
         let store = async {
-            if self.state(&question).await? != state {
-                self.outdated.fetch_add(1, Ordering::Relaxed);
+            if self.state(&question).await? != basis.state || self.was_dropped(&question, basis).await? {
                 return Ok(None);
             }
-            let (action, options) = (
-                Action::Put { content_type, body: found.body, ttl_ms: None },
-                WriteOptions { ttl_ms, ..WriteOptions::default() },
-            );
-            self.keys.put(&question.bucket, question.id.clone(), action, options).await.map(Some)
+            let action = Action::Put { content_type, body: found.body, ttl_ms: None };
+            let options = WriteOptions { ttl_ms, ..WriteOptions::default() };
+            let stored = self.keys.put(&question.bucket, question.id.clone(), action, options).await;
+            if self.undo_if_dropped(&question, basis).await? { Ok(None) } else { stored.map(Some) }
         };
         let stored = Box::pin(store).await;
-        self.release(&question, state.job(&question.place)).await;
+        self.outdated.fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
+        self.release(&question, question.job(basis)).await;
         stored
     }
 
     /// Lets the next caller compute.
-    pub async fn give_back(&self, (question, state): (Question, State)) {
-        self.release(&question, state.job(&question.place)).await;
+    pub async fn give_back(&self, (question, basis): (Question, Basis)) {
+        self.release(&question, question.job(basis)).await;
     }
 
     pub(crate) fn gauges(&self) -> [Gauge; 4] {
@@ -244,7 +265,7 @@ impl Cache {
             total("ringfort_cache_tickets_total", "Callers that were asked to compute.", &self.tickets),
             total(
                 "ringfort_cache_outdated_total",
-                "Results that were refused because a source had changed.",
+                "Results that were refused because a source had changed or they were dropped.",
                 &self.outdated,
             ),
         ]

@@ -31,6 +31,31 @@ pub struct State([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Job(pub u64);
 
+/// Names the latest drop of a result. The result's own tombstone would not do: a later result replaces it, and a purge
+/// removes it within seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastDrop(u64);
+
+impl LastDrop {
+    /// The key of a result in [`DROPS_BUCKET`].
+    #[must_use]
+    pub fn key_of(result: &IndexKey) -> Vec<u8> {
+        checksum::sha256_16(&[result.as_bytes()]).to_vec()
+    }
+
+    /// From what that key holds. Its expiry does not count, so no clock does.
+    #[must_use]
+    pub fn of(marker: Option<&Object>) -> Self {
+        Self(marker.map_or(0, |marker| marker.fingerprint() | 1))
+    }
+
+    /// Whether the result was dropped since `earlier` was read. A marker that is gone was that of an old drop.
+    #[must_use]
+    pub fn is_after(self, earlier: Self) -> bool {
+        self != earlier && self != Self::default()
+    }
+}
+
 impl State {
     /// The ETags alone would not do: they are the same again after a value has come and gone.
     pub fn of<'s>(sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>, now_ms: u64) -> Self {
@@ -44,9 +69,10 @@ impl State {
         Self(checksum::sha256_16(&[&sum.sum()]))
     }
 
+    /// After a drop it is another job, so the next caller does not wait for a result that will be refused.
     #[must_use]
-    pub fn job(self, result: &IndexKey) -> Job {
-        Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]))
+    pub fn job(self, result: &IndexKey, last_drop: LastDrop) -> Job {
+        Job(checksum::sha256_u64(&[&self.0, result.as_bytes()]) ^ last_drop.0)
     }
 
     /// The content type under which a result is stored. So a result stays an ordinary value, also in exports and backups.
@@ -64,11 +90,13 @@ impl State {
 }
 
 /// The right to store one result. Any node takes it, because it is signed with the cluster's secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
     /// Buckets and keys.
     pub sources: Vec<(String, Vec<u8>)>,
     pub state: State,
+    /// None if the cluster had no [`DROPS_BUCKET`]. Such a ticket has the form that release 0.3.0 reads.
+    pub last_drop: Option<LastDrop>,
 }
 
 impl Ticket {
@@ -78,7 +106,11 @@ impl Ticket {
 
     #[must_use]
     pub fn encode(&self, secret: &HmacKey, result: &IndexKey) -> String {
-        let body = codec::seal(1, b"", self);
+        let Self { sources, state, last_drop } = self;
+        let body = match last_drop {
+            Some(last_drop) => codec::seal(2, b"", &(sources, state, last_drop)),
+            None => codec::seal(1, b"", &(sources, state)),
+        };
         codec::base64url(&[&body[..], &Self::signature(secret, result, &body)].concat())
     }
 
@@ -89,7 +121,9 @@ impl Ticket {
         let (body, signature) = bytes.split_last_chunk::<16>()?;
         // As numbers, so that the time does not tell how many bytes fit.
         let fits = u128::from_le_bytes(*signature) == u128::from_le_bytes(Self::signature(secret, result, body));
-        fits.then(|| codec::unseal(1, b"", body).ok())?
+        let first = || codec::unseal(1, b"", body).map(|(sources, state)| Self { sources, state, last_drop: None });
+        let second = codec::unseal(2, b"", body).map(|(sources, state, it)| Self { sources, state, last_drop: Some(it) });
+        second.or_else(|_other_version| first()).ok().filter(|_| fits)
     }
 }
 
@@ -185,8 +219,10 @@ mod tests {
 
     #[test]
     fn a_ticket_fits_one_result_of_one_cluster() {
-        let (secret, ticket) =
-            (HmacKey::new(&[1; 32]), Ticket { sources: vec![("b".into(), "k".into())], state: State([7; 16]) });
+        let secret = HmacKey::new(&[1; 32]);
+        let older = Ticket { sources: vec![("b".into(), "k".into())], state: State([7; 16]), last_drop: None };
+        assert_eq!(Ticket::decode(&older.encode(&secret, &place("a")), &secret, &place("a")).as_ref(), Some(&older));
+        let ticket = Ticket { last_drop: Some(LastDrop(9)), ..older };
         let text = ticket.encode(&secret, &place("a"));
         assert_eq!(Ticket::decode(&text, &secret, &place("a")), Some(ticket));
         assert_eq!(Ticket::decode(&text, &secret, &place("b")), None);
