@@ -33,6 +33,7 @@ use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
 use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::kv::embed;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 
@@ -176,7 +177,7 @@ impl Reading {
     fn of(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
         let (content_type, body) = sibling.live(now_ms)?;
         let json = Some(&*body.0).filter(|_| is_json(content_type) && sibling.coding().is_empty());
-        let value = json.and_then(|json| serde_json::from_slice::<Box<RawValue>>(json).ok());
+        let value = json.and_then(|json| embed::Json::of(json).portable()).map(RawValue::to_owned);
         Some(Self {
             value_b64: value.is_none().then(|| codec::base64(&body.0)),
             value,

@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod bucket;
 pub mod causal;
+pub mod embed;
 pub mod forward;
 pub mod index;
 pub mod key;

@@ -1,6 +1,7 @@
 //! A change as a CloudEvent in JSON.
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use ringfort_proto::kv::embed::{self, Json};
 use ringfort_proto::kv::object::coding;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -60,14 +61,12 @@ impl<'e> Event<'e> {
     fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
         let text = std::str::from_utf8(body).ok().filter(|_| coding.is_empty());
         let says_json = content_type.to_ascii_lowercase().contains("json");
-        let may_be_json = coding::may_be_json(content_type);
-        let json = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
+        let json = text.filter(|_| coding::may_be_json(content_type)).map_or(Json::Invalid, |_| Json::of(body));
         (self.datacontenttype, self.contentencoding) = (content_type, coding);
-        if let Some(json) = json {
-            // Valid JSON has line ends only where a space does as well.
-            self.data = RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok();
+        if let Json::Portable(json) = json {
+            self.data = embed::on_one_line(json);
             self.datacontenttype = if says_json { content_type } else { "application/json" };
-        } else if let Some(text) = text.filter(|text| !says_json && !text.contains('\0')) {
+        } else if let Some(text) = text.filter(|text| matches!(json, Json::Invalid) && !says_json && !text.contains('\0')) {
             self.data = serde_json::value::to_raw_value(text).ok();
             // Without a type a reader takes `data` for JSON.
             self.datacontenttype = if content_type.is_empty() { "text/plain" } else { content_type };
@@ -116,6 +115,7 @@ mod tests {
             ("text/plain", "", b"12\n", "data", json!("12\n"), "text/plain"),
             ("", "", b"", "data", json!(""), "text/plain"),
             ("application/json", "", b"{", "data_base64", json!("ew=="), "application/json"),
+            (form, "", b"1e999", "data_base64", json!("MWU5OTk="), form),
             ("text/plain", "gzip", b"a", "data_base64", json!("YQ=="), "text/plain"),
             ("image/png", "", b"\0", "data_base64", json!("AA=="), "image/png"),
         ] {

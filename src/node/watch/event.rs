@@ -1,5 +1,6 @@
 //! A change as watchers get it.
 
+use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::coding;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -89,7 +90,7 @@ impl Change {
         self.value.iter().map(|(_, _, body)| body).chain(&self.siblings)
     }
 
-    /// One line of JSON. A value is `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
+    /// One line of JSON. A value is `value` if it is portable JSON, else `text` if it is UTF-8, else `value_b64`.
     #[must_use]
     pub fn json(&self, with_value: bool) -> String {
         let key = std::str::from_utf8(&self.key).ok();
@@ -107,9 +108,8 @@ impl Change {
         if let Some((content_type, coding, body)) = self.value.as_ref().filter(|_| with_value) {
             let text = std::str::from_utf8(&body.0).ok().filter(|_| coding.is_empty());
             let may_be_json = coding::may_be_json(content_type);
-            let valid = text.filter(|_| may_be_json).and_then(|text| serde_json::from_str::<&RawValue>(text).ok());
-            // Valid JSON has line ends only where a space does as well.
-            json.value = valid.and_then(|valid| RawValue::from_string(valid.get().replace(['\n', '\r'], " ")).ok());
+            let portable = text.filter(|_| may_be_json).and_then(|_| embed::Json::of(&body.0).portable());
+            json.value = portable.and_then(embed::on_one_line);
             json.text = text.filter(|_| json.value.is_none());
             json.value_b64 = text.is_none().then(|| codec::base64(&body.0));
             (json.content_type, json.content_encoding) =

@@ -54,7 +54,7 @@ def decode(body: bytes, content_type: str) -> Any:
         if not kind or "json" in kind or kind.endswith("urlencoded"):
             return json.loads(body)
         return body.decode() if kind.startswith("text/") else body
-    except ValueError:
+    except (ValueError, RecursionError):
         return body
 
 

@@ -1,0 +1,120 @@
+//! Decides which values go into an event or a list as JSON. Its reader parses the values of many devices in one call, so one
+//! value that its parser refuses would hide all others. RFC 8259 lets parsers limit depth and numbers, and all do.
+
+use serde_json::value::RawValue;
+
+/// The parser of .NET takes 64 levels, and the document around a value needs some.
+pub const DEPTH_MAX: usize = 50;
+/// Python refuses 4,301 digits and Jackson 1,001; no measurement needs a hundred.
+pub const NUMBER_BYTES_MAX: usize = 100;
+/// PostgreSQL refuses an exponent of five digits, even a negative one.
+const EXPONENT_DIGITS_MAX: usize = 3;
+
+/// What the bytes of a value are.
+#[derive(Debug, Clone, Copy)]
+pub enum Json<'b> {
+    /// JSON that every common parser takes.
+    Portable(&'b RawValue),
+    /// JSON that is too deep, has a number beyond a double, or half of a surrogate pair.
+    Extreme,
+    Invalid,
+}
+
+impl<'b> Json<'b> {
+    #[must_use]
+    pub fn of(body: &'b [u8]) -> Self {
+        match serde_json::from_slice::<&RawValue>(body) {
+            Ok(json) if is_portable(json.get()) => Self::Portable(json),
+            Ok(_) => Self::Extreme,
+            Err(_) => Self::Invalid,
+        }
+    }
+
+    #[must_use]
+    pub fn portable(self) -> Option<&'b RawValue> {
+        if let Self::Portable(json) = self { Some(json) } else { None }
+    }
+}
+
+/// The same JSON without line ends. It has them only where a space does as well.
+#[must_use]
+pub fn on_one_line(json: &RawValue) -> Option<Box<RawValue>> {
+    RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
+}
+
+/// `json` is valid.
+fn is_portable(json: &str) -> bool {
+    let mut depth = 0_usize;
+    let mut rest = json;
+    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'"' | b'[' | b'{' | b']' | b'}' | b'0'..=b'9')) {
+        let token = first_token(rest.split_at(at).1);
+        rest = rest.split_at(at + token.len()).1;
+        let fits = match token {
+            "[" | "{" => {
+                depth += 1;
+                depth <= DEPTH_MAX
+            }
+            "]" | "}" => {
+                depth = depth.saturating_sub(1);
+                true
+            }
+            text if text.starts_with('"') => !text.contains("\\u") || serde_json::from_str::<String>(text).is_ok(),
+            number => is_portable_number(number),
+        };
+        if !fits {
+            return false;
+        }
+    }
+    true
+}
+
+/// A text with its quotes, a number without its sign, or a bracket.
+fn first_token(json: &str) -> &str {
+    let mut is_escaped = false;
+    let ends_text = |byte: u8| {
+        let is_end = byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        is_end
+    };
+    let length = match json.bytes().next() {
+        Some(b'"') => json.bytes().skip(1).position(ends_text).map(|inside| inside + 2),
+        Some(b'0'..=b'9') => json.bytes().position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
+        _ => Some(1),
+    };
+    json.get(..length.unwrap_or(json.len())).unwrap_or(json)
+}
+
+fn is_portable_number(number: &str) -> bool {
+    let fits_a_double = |(_, exponent): (&str, &str)| {
+        exponent.trim_start_matches(['+', '-', '0']).len() <= EXPONENT_DIGITS_MAX && number.parse().is_ok_and(f64::is_finite)
+    };
+    number.len() <= NUMBER_BYTES_MAX && number.split_once(['e', 'E']).is_none_or(fits_a_double)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DEPTH_MAX, Json, NUMBER_BYTES_MAX};
+
+    fn nested(depth: usize) -> String {
+        "[".repeat(depth) + &"]".repeat(depth)
+    }
+
+    #[test]
+    fn json_within_the_limits_is_portable() {
+        let in_text = format!(r#"{{"a\"\\":"{} 1e999 {}"}}"#, nested(99), "9".repeat(200));
+        let siblings = format!("[{}]", [nested(DEPTH_MAX - 1), nested(DEPTH_MAX - 1)].join(","));
+        let others = ["-1.5E+308", "1e-999", "true", r#"["\ud83d\ude00","\\ud800","ä"]"#].map(str::to_owned);
+        for json in [in_text, siblings, "9".repeat(NUMBER_BYTES_MAX)].into_iter().chain(others) {
+            assert_eq!(Json::of(json.as_bytes()).portable().map(|it| it.get()), Some(json.as_str()));
+        }
+    }
+
+    #[test]
+    fn json_that_a_common_parser_refuses_is_extreme() {
+        let others = [r#"{"kwh":-1e999}"#, "[1e-99999]", r#""\ud800""#, r#"{"\udc00":1}"#].map(str::to_owned);
+        for json in [nested(DEPTH_MAX + 1), nested(20_000), "9".repeat(NUMBER_BYTES_MAX + 1)].into_iter().chain(others) {
+            assert!(matches!(Json::of(json.as_bytes()), Json::Extreme), "{json:.40}");
+        }
+        assert!(matches!(Json::of(b"[1"), Json::Invalid));
+    }
+}
