@@ -23,7 +23,7 @@ use ringfort_http::{body, long_poll, path};
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::sinks::view::{Affected, IdsView, ParkedView, Refusal, SinkView};
-use ringfort_node::sinks::{BATCH_EVENTS_MAX, Order, Pull, Selection, SinkAction, may_define};
+use ringfort_node::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_proto::access::scope::Need;
 
 mod described;
@@ -121,6 +121,16 @@ pub(crate) static ROUTES: Routes = Routes {
             described::parked,
         ),
         Endpoint::new(
+            Route::new("GET", "/v1/sinks/{name}/waiting", Need::Data, "The events that are not delivered yet", || {
+                routing::get(waiting)
+            }),
+            described::waiting,
+        ),
+        Endpoint::new(
+            Route::new("POST", "/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", || routing::post(park)),
+            described::park,
+        ),
+        Endpoint::new(
             Route::new("POST", "/v1/sinks/{name}/parked/retry", Need::Operate, "Send parked events again", || {
                 routing::post(settle)
             }),
@@ -175,6 +185,18 @@ struct ParkedChoice {
 struct ParkedPage {
     parked: Vec<ParkedView>,
     next: Option<String>,
+}
+
+#[derive(Serialize)]
+struct WaitingPage {
+    waiting: Vec<ParkedView>,
+    next: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Ids {
+    ids: Vec<String>,
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
@@ -311,12 +333,33 @@ async fn resend(
     Ok(Json(node.sinks().order(&caller, &name, Order::Resend, selection).await?))
 }
 
-async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedPage>, Problem> {
-    let (name, query) = (name(&uri)?, Query::parse(&uri, &["after", "limit"])?);
+/// A page of events, and the `after` of the next one.
+async fn page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
+    let query = Query::parse(uri, &["after", "limit"])?;
     let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
-    let parked = node.sinks().parked(&name, query.text("after")?, limit).await?;
-    let next = parked.last().filter(|_| parked.len() == limit).map(|last| last.id.clone());
-    Ok(Json(ParkedPage { parked, next }))
+    let events = node.sinks().list(&name(uri)?, listing, query.text("after")?, limit).await?;
+    let next = events.last().filter(|_| events.len() == limit).map(|last| last.id.clone());
+    Ok((events, next))
+}
+
+async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedPage>, Problem> {
+    page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(ParkedPage { parked, next }))
+}
+
+async fn waiting(State(node): State<Node>, uri: Uri) -> Result<Json<WaitingPage>, Problem> {
+    page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(WaitingPage { waiting, next }))
+}
+
+async fn park(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Json<Affected>, Problem> {
+    let name = name(&uri)?;
+    let Ids { ids } = with_ids(&node, &headers, body).await?;
+    Ok(Json(node.sinks().order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
 }
 
 /// Retries or drops parked events.

@@ -1,5 +1,6 @@
 //! `ringfort sink`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
@@ -41,7 +42,23 @@ pub enum SinkCommand {
     Balance(balance::BalanceArguments),
     /// Send delivered events again
     Resend(ResendArguments),
-    /// List the events that the receiver rejected
+    /// List the oldest events that are not delivered yet
+    Waiting {
+        #[command(flatten)]
+        sink: Named,
+        /// List so many at most
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        limit: u32,
+    },
+    /// Set waiting events aside, so that they are not sent until you retry them
+    Park {
+        #[command(flatten)]
+        sink: Named,
+        /// The ids, as `sink waiting` lists them
+        #[arg(required = true)]
+        id: Vec<String>,
+    },
+    /// List the events that the receiver rejected, or that were set aside
     Parked(Named),
     /// Send parked events again
     Retry(ParkedArguments),
@@ -149,6 +166,11 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         SinkCommand::Pull(arguments) => return pull::pull(client, arguments, as_json).await,
         SinkCommand::Balance(arguments) => return balance::balance(client, arguments, as_json).await,
         SinkCommand::Resend(arguments) => return resend(client, arguments, as_json).await,
+        SinkCommand::Waiting { sink, limit } => return waiting(client, sink, *limit as usize, as_json).await,
+        SinkCommand::Park { sink, id } => {
+            let ids = distinct(id);
+            return report(order_ids(client, &sink.path("/park"), &ids).await?, (ids.len(), "waiting"), "parked", as_json);
+        }
         SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
         SinkCommand::Retry(arguments) => return settle(client, arguments, ("retry", "to send again"), as_json).await,
         SinkCommand::Drop(arguments) => return settle(client, arguments, ("drop", "dropped"), as_json).await,
@@ -208,11 +230,13 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
     report(affected, (named, "delivered"), "to send again", as_json)
 }
 
+fn distinct(ids: &[String]) -> Vec<&str> {
+    ids.iter().map(String::as_str).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
 async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&str, &str), as_json: bool) -> Done {
     let path = arguments.sink.path(&format!("/parked/{order}"));
-    let mut ids: Vec<&str> = arguments.id.iter().map(String::as_str).collect();
-    ids.sort_unstable();
-    ids.dedup();
+    let ids = distinct(&arguments.id);
     let affected = if arguments.all {
         read(Some(&client.tell(Method::POST, &path, &json!({ "all": true })).await?))?
     } else {
@@ -221,14 +245,32 @@ async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&s
     report(affected, (ids.len(), "parked"), done, as_json)
 }
 
-async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
-    let (mut all, mut after) = (Vec::new(), String::new());
-    loop {
-        let page = client.ask(Method::GET, &sink.path(&format!("/parked{after}"))).await?;
-        all.extend(read::<Vec<Value>>(page.get("parked"))?);
+/// The first `limit` events of a list, which is `parked` or `waiting`.
+async fn listed(client: &Client, sink: &Named, list: &str, limit: usize) -> Result<Vec<Value>, Failure> {
+    let mut all = Vec::new();
+    let mut after = String::new();
+    while all.len() < limit {
+        let page = client.ask(Method::GET, &sink.path(&format!("/{list}{after}"))).await?;
+        all.extend(read::<Vec<Value>>(page.get(list))?);
         let Some(next) = page.get("next").and_then(Value::as_str) else { break };
         after = format!("?after={}", escape(next.as_bytes()));
     }
+    all.truncate(limit);
+    Ok(all)
+}
+
+async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
+    let all = listed(client, sink, "waiting", limit).await?;
+    if as_json {
+        output::json(&json!({ "waiting": all }));
+        return Ok(());
+    }
+    let row = |it: Value| ["id", "bucket", "key"].map(|field| text(it.get(field).and_then(Value::as_str)));
+    print_table(Some(&all.into()), ["ID", "BUCKET", "KEY"], row, "no event waits")
+}
+
+async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
+    let all = listed(client, sink, "parked", usize::MAX).await?;
     if as_json {
         output::json(&json!({ "parked": all }));
         return Ok(());

@@ -17,7 +17,7 @@ use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::error::NodeError;
 use ringfort_node::sinks::view::{Affected, HourView, ParkedView, SinkView};
-use ringfort_node::sinks::{Order, Selection, SinkAction, check_name, may_define};
+use ringfort_node::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
@@ -38,6 +38,7 @@ const DONE: &[(&str, &str)] = &[
     ("resume", "The sink delivers again."),
     ("copy", "The sink sends all values of its buckets again."),
     ("resend", "Delivered events to send again:"),
+    ("park", "Events parked:"),
     ("retry", "Parked events to send again:"),
     ("drop", "Parked events dropped:"),
     ("remove", "The sink is removed. Its buckets stay."),
@@ -101,6 +102,8 @@ struct Detail {
     hours: Result<Vec<HourView>, String>,
     /// None for a visitor who may not see the data.
     parked: Option<Result<Vec<ParkedView>, String>>,
+    /// The oldest ones. None also if nothing waits.
+    waiting: Option<Result<Vec<ParkedView>, String>>,
 }
 
 #[derive(Template)]
@@ -136,10 +139,15 @@ impl Detail {
         };
         let (hours, mut parked) = (hours.await.map_err(why), None);
         if sink.parked > 0 && caller.may(Need::Data) {
-            let page = node.sinks().parked(name, query.text("after")?, PARKED_PAGE).await;
+            let page = node.sinks().list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
             parked = Some(page.map_err(|error| why(error.into())));
         }
-        Ok(Self { sink, from: from.to_owned(), to: to.to_owned(), hours, parked })
+        let mut waiting = None;
+        if sink.waiting > 0 && caller.may(Need::Data) {
+            let page = node.sinks().list(name, Listing::Waiting, None, PARKED_PAGE).await;
+            waiting = Some(page.map_err(|error| why(error.into())));
+        }
+        Ok(Self { sink, from: from.to_owned(), to: to.to_owned(), hours, parked, waiting })
     }
 }
 
@@ -241,7 +249,7 @@ async fn carry_out(
     action: &str,
     form: &Form,
 ) -> Result<Option<Affected>, Problem> {
-    if !["pause", "resume", "retry"].contains(&action) {
+    if !["pause", "resume", "retry", "park"].contains(&action) {
         check_data(node, caller, name).await?;
     }
     let act = async |action| Ok(node.sinks().act(caller, name, action).await.map(|()| None)?);
@@ -255,6 +263,7 @@ async fn carry_out(
         "resume" => act(SinkAction::Resume).await,
         "copy" => act(SinkAction::Copy).await,
         "remove" => act(SinkAction::Remove { accept_loss: given(form.text("accept_loss")).is_some() }).await,
+        "park" => order(Order::Park, Selection::Ids(vec![form.text("id").trim().to_owned()])).await,
         "retry" => order(Order::Retry, parked()).await,
         "drop" => order(Order::Drop, parked()).await,
         "resend" => {

@@ -12,6 +12,7 @@ mod pull;
 mod push;
 mod records;
 pub mod saved;
+mod verdict;
 pub mod view;
 
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-pub use self::orders::{Order, Selection};
+pub use self::orders::{Listing, Order, Selection};
 pub use self::pull::Pull;
 use self::view::Defined;
 use crate::access::Caller;
@@ -44,14 +45,13 @@ use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Applied, Command, State};
 use ringfort_proto::log::book::Book;
 use ringfort_proto::log::entry::{SinkId, Slot};
+use ringfort_proto::log::pace;
 use ringfort_proto::log::request::{SinkRequest, SinkResponse, Status};
 use ringfort_proto::log::sink::{self, Document, Sink, SinkCommand};
 use ringfort_proto::message::{Request, Response};
 use ringfort_store::partition::open::DiskStore;
 
-pub const BATCH_EVENTS_MAX: usize = 500;
-/// Of keys and values. A batch ends with the entry that passes it.
-const BATCH_BYTES: usize = 1024 * 1024;
+pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
 /// For an answer of another node.
 const ASK_BUDGET: Duration = Duration::from_secs(5);
 /// Quorum reads or writes that one job has under way.
@@ -299,6 +299,8 @@ impl SinkService {
                 SinkResponse::Held(held.map(|(segment, held)| (segment, held.clone())).collect())
             }
             SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
+            SinkRequest::Waiting { sink, after, limit } => self.waiting_here(&sink, after, limit),
+            SinkRequest::Withhold { sink, lease, keys } => self.withhold_here(&sink, lease, &keys),
             SinkRequest::Take { sink, limit, bytes_max, lease_ms } => {
                 self.lease_here(&sink, limit, bytes_max, lease_ms).await
             }

@@ -14,6 +14,7 @@ pub mod book;
 pub mod change;
 pub mod delivery;
 pub mod entry;
+pub mod pace;
 pub mod progress;
 pub mod request;
 pub mod sink;

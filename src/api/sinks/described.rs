@@ -101,6 +101,15 @@ pub(super) fn parked() -> Described {
     of_one(parameters, &[(200, "A page of parked events", Content::Json("SinkParked"))])
 }
 
+pub(super) fn waiting() -> Described {
+    let parameters = vec![after(), limit("The most events on the page; by default 100", PARKED_PAGE_MAX)];
+    of_one(parameters, &[(200, "A page of waiting events; their `why` is empty", Content::Json("SinkWaiting"))])
+}
+
+pub(super) fn park() -> Described {
+    with_body("SinkPark", json!({ "ids": [ID] }), &[AFFECTED])
+}
+
 pub(super) fn settle() -> Described {
     with_body("SinkParkedChoice", json!({ "all": true }), &[AFFECTED])
 }
@@ -114,16 +123,19 @@ SinkAffected = { events: count, gone: count }
 SinkBalance = { hours: [{ hour: text, changes: count, delivered: count, waiting: count, parked: count, dropped: count,
     sum: text }] }
 SinkBatch = { batch: text | null, events: [SinkEvent; ..500] }
-SinkConfirmation = { batch: text, refused?: [{ id: text, why?: text }] | null }
+SinkConfirmation = { batch: text, refused?: [{ id: text, why?: any }] | null }
 SinkDefinition = { buckets: [bucket_name; ..64], to: text, single?: flag, keep?: duration | null,
     behind?: duration | null, secret?: text | null }
 SinkEvent = { specversion: "1.0", id: text, source: text, type: "ringfort.put" | "ringfort.delete", subject: text,
     time: time, bucket: bucket_name, version: text, keybase64?: base64, op?: text, copy?: true, replaces?: text,
     expirytime?: time, datacontenttype?: text, contentencoding?: text, data?: any, data_base64?: base64, .. }
 SinkIds = { ids: [text], next: text | null }
+SinkPark = { ids: [text; ..10000] }
 SinkParked = { parked: [{ id: text, bucket: bucket_name, key: text, why: text, event: SinkEvent | null }; ..100],
     next: text | null }
 SinkParkedChoice = { ids: [text; ..10000] } | { all: true }
 SinkResend = { from: text, to?: text | null } | { ids: [text; ..10000] }
+SinkWaiting = { waiting: [{ id: text, bucket: bucket_name, key: text, why: text, event: SinkEvent | null }; ..100],
+    next: text | null }
 Sinks = { sinks: [Sink; ..16] }
 "#;

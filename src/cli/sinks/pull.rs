@@ -9,6 +9,7 @@ use clap::Args;
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::{Named, events};
 use crate::client::{Client, full};
@@ -17,6 +18,7 @@ use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::{rng, time};
 use ringfort_node::sinks::view::{BatchView, SinkView};
+use ringfort_proto::log::pace::{Load, Pace};
 
 /// Longer than any wait that a request asks for.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,23 +38,33 @@ pub struct PullArguments {
     follow: bool,
 }
 
+/// The path of a request behind that of the sink.
+type Rest<'r> = &'r (dyn Fn(Pace) -> String + Sync);
+
 struct Consumer<'a> {
     client: &'a Client,
     arguments: &'a PullArguments,
     /// Before the first answer, silence more likely means a wrong address than a restart.
     was_answered: bool,
+    /// Batches shrink when an answer breaks off on its way.
+    pace: Pace,
 }
 
 pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bool) -> Done {
     let PullArguments { sink, into, follow } = arguments;
     let failed = |error: io::Error| Failure::io(into.display(), &error);
     make_directory(into).map_err(failed)?;
-    let mut consumer = Consumer { client, arguments, was_answered: false };
+    let mut consumer = Consumer { client, arguments, was_answered: false, pace: Pace::FULL };
     let (mut written, mut files, mut wait) = (0, 0_u64, "0s");
     loop {
-        let BatchView { batch, events } = consumer.read(Method::POST, &format!("/next?wait={wait}")).await?;
+        let began = time::mono();
+        let next = |pace: Pace| format!("/next?wait={wait}&limit={}", pace.entries_max());
+        let BatchView { batch, events } = consumer.read(Method::POST, &next).await?;
         if let Some(batch) = batch {
             let lines: String = events.iter().flat_map(|event| [event.get(), "\n"]).collect();
+            if wait == "0s" {
+                consumer.pace.succeeded(Load { entries: events.len(), bytes: lines.len() }, time::millis(began.elapsed()));
+            }
             write_durably(into, &sink.name, &lines).map_err(failed)?;
             consumer.confirm(&batch).await?;
             (written, files, wait) = (written + events.len() as u64, files + 1, "0s");
@@ -78,7 +90,7 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
 impl Consumer<'_> {
     /// An empty batch does not prove it: a copy may be running, or another consumer may hold events and then die.
     async fn is_empty(&mut self) -> Result<bool, Failure> {
-        let sink: SinkView = self.read(Method::GET, "").await?;
+        let sink: SinkView = self.read(Method::GET, &|_| String::new()).await?;
         let is_empty = sink.waiting == 0 && sink.copying.is_empty() && sink.silent.is_empty();
         if sink.paused && !is_empty {
             let message = format!("sink {0} is paused; `ringfort sink resume {0}` ends that", sink.name);
@@ -91,7 +103,7 @@ impl Consumer<'_> {
     }
 
     async fn confirm(&mut self, batch: &str) -> Done {
-        match self.request(Method::POST, "/done", &json!({ "batch": batch }).to_string()).await {
+        match self.request(Method::POST, &|_| "/done".to_owned(), &json!({ "batch": batch }).to_string()).await {
             Err((Some(StatusCode::CONFLICT), _)) => {
                 output::note("a machine lost its part of the last batch; those events come again")
             }
@@ -100,7 +112,7 @@ impl Consumer<'_> {
         Ok(())
     }
 
-    async fn read<T: DeserializeOwned>(&mut self, method: Method, rest: &str) -> Result<T, Failure> {
+    async fn read<T: DeserializeOwned>(&mut self, method: Method, rest: Rest<'_>) -> Result<T, Failure> {
         let bytes = self.request(method, rest, "").await.map_err(|(_, failure)| failure)?;
         serde_json::from_slice(&bytes)
             .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}")))
@@ -110,21 +122,34 @@ impl Consumer<'_> {
     async fn request(
         &mut self,
         method: Method,
-        rest: &str,
+        rest: Rest<'_>,
         body: &str,
     ) -> Result<Vec<u8>, (Option<StatusCode>, Failure)> {
-        let (path, began, mut was_told) = (self.arguments.sink.path(rest), time::mono(), false);
+        let began = time::mono();
+        let mut was_told = false;
         loop {
+            let path = self.arguments.sink.path(&rest(self.pace));
             let mut status = None;
+            // Only silence has a limit. On a slow line the whole answer may take any time.
+            let silent = |_elapsed| Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target()));
             let once = async {
                 let headers = [("content-type", "application/json")];
-                let answer = self.client.send(method.clone(), &path, &headers, full(body.to_owned())).await?;
+                let sent = self.client.send(method.clone(), &path, &headers, full(body.to_owned()));
+                let mut answer = timeout(ANSWER_TIMEOUT, sent).await.map_err(silent)??;
                 status = Some(answer.head.status);
-                answer.bytes().await
+                if !answer.head.status.is_success() {
+                    return timeout(ANSWER_TIMEOUT, answer.bytes()).await.map_err(silent)?;
+                }
+                let mut bytes = Vec::new();
+                while let Some(piece) = timeout(ANSWER_TIMEOUT, answer.piece()).await.map_err(silent)?? {
+                    bytes.extend_from_slice(&piece);
+                }
+                Ok(bytes)
             };
-            let silent =
-                |_elapsed| Err(Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target())));
-            let result = tokio::time::timeout(ANSWER_TIMEOUT, once).await.unwrap_or_else(silent);
+            let result = once.await;
+            if result.is_err() && status.is_some_and(|status| status.is_success()) {
+                self.pace.failed(Load { entries: self.pace.entries_max(), bytes: 0 }, 0);
+            }
             self.was_answered |= status.is_some();
             let Err(failure) = result else { return result.map_err(|failure| (status, failure)) };
             let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);

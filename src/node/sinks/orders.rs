@@ -1,7 +1,7 @@
-//! Parked entries, and what a person orders for entries. An order is written into the progress of their segments, so it
+//! Parked and waiting entries, and what a person orders for entries. An order is written into the progress of their segments, so it
 //! survives any sender.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
@@ -32,6 +32,15 @@ pub enum Order {
     Retry,
     /// Gives parked events up.
     Drop,
+    /// Sets waiting events aside, as if the receiver had rejected them.
+    Park,
+}
+
+/// Which events to list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Listing {
+    Parked,
+    Waiting,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,37 +79,50 @@ impl SinkService {
         SinkResponse::Parked(all)
     }
 
-    async fn parked_ids(
+    pub(super) fn waiting_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+        self.learn_changes();
+        let state = self.control.state();
+        let feeds = state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink));
+        let ids: BTreeSet<_> = feeds.flat_map(|fed| self.book().waiting(fed.id, fed.log, after, limit)).collect();
+        SinkResponse::Parked(ids.into_iter().take(limit).map(|id| (id, String::new())).collect())
+    }
+
+    async fn listed_ids(
         &self,
         name: &str,
+        listing: Listing,
         after: Option<EntryId>,
         limit: usize,
     ) -> Result<Vec<(EntryId, String)>, NodeError> {
         let mut all = BTreeMap::new();
-        for (node, answer) in self.ask_all(SinkRequest::Parked { sink: name.to_owned(), after, limit }).await {
+        let request = match listing {
+            Listing::Parked => SinkRequest::Parked { sink: name.to_owned(), after, limit },
+            Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
+        };
+        for (node, answer) in self.ask_all(request).await {
             let SinkResponse::Parked(some) = answer else { return Err(not_told(node)) };
             all.extend(some);
         }
         Ok(all.into_iter().take(limit).collect())
     }
 
-    /// A page of the parked events, the oldest hour first.
+    /// A page of the parked or waiting events, the oldest hour first.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn parked(&self, name: &str, after: Option<&str>, limit: usize) -> Result<Vec<ParkedView>, NodeError> {
+    pub async fn list(&self, name: &str, listing: Listing, after: Option<&str>, limit: usize) -> Result<Vec<ParkedView>, NodeError> {
         let (_, feeds) = self.find(name).await?;
         let after = after.map(|id| parse_id("after", id)).transpose()?;
         if !(1..=PARKED_PAGE_MAX).contains(&limit) {
             return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
         }
         let mut views = Vec::new();
-        for (id, why) in self.parked_ids(name, after, limit).await? {
+        for (id, why) in self.listed_ids(name, listing, after, limit).await? {
             let change = self.keys.read_place(&id.place(), None).await?.and_then(|entry| Change::of(&entry));
             let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
                 continue;
             };
-            let shown = self.with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX).await.pop();
+            let shown = self.with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX).await.0.pop();
             let event = shown
                 .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
                 .map(|((), change)| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
@@ -130,6 +152,7 @@ impl SinkService {
             Order::Resend => "resends events",
             Order::Retry => "retries parked events",
             Order::Drop => "drops parked events",
+            Order::Park => "parks waiting events",
         };
         self.control.order_in_words(caller, format!("{verb} of sink `{name}`"), Command::Note).await?;
         let (feeds, number) = (&feeds, draw());
@@ -137,15 +160,20 @@ impl SinkService {
             let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
             let stored = self.keys.read_place(&segment.place(), None).await?;
             let mut progress = Progress::of(stored.as_deref());
-            let numbers = numbers.common(&progress.with(fed.id, order.concerns()));
-            let (chosen, mut events) = (numbers.count(), numbers.count());
-            if order == Order::Drop {
-                numbers.iter().for_each(|number| progress.record(fed.id, number, Outcome::Dropped));
-            } else {
-                events = progress.ask_again(fed.id, number, numbers).count();
+            let numbers = match order {
+                Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
+                Order::Resend | Order::Retry | Order::Drop => numbers.common(&progress.with(fed.id, order.concerns())),
+            };
+            let chosen = numbers.count();
+            let mut events = chosen;
+            match order {
+                Order::Park => numbers.iter().for_each(|it| progress.park(fed.id, it, "an operator parked it")),
+                Order::Drop => numbers.iter().for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
+                Order::Resend | Order::Retry => events = progress.ask_again(fed.id, number, numbers).count(),
             }
-            if let Some(stored) = stored.filter(|_| events > 0) {
-                self.keys.save_progress(segment, &progress, stored.context.clone()).await?;
+            if events > 0 {
+                let replaced = stored.map(|stored| stored.context.clone()).unwrap_or_default();
+                self.keys.save_progress(segment, &progress, replaced).await?;
             }
             Ok::<_, NodeError>(Affected { events, gone: chosen - events })
         };
@@ -153,6 +181,17 @@ impl SinkService {
             Ok(Affected { events: all.events + one.events, gone: all.gone + one.gone })
         };
         stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await
+    }
+
+    /// Those of these entries that the log holds. An outcome for an invented id would show in the balance.
+    async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
+        let mut found = Tally::default();
+        for number in numbers.iter().collect::<Vec<_>>() {
+            if self.keys.read_place(&EntryId { segment, number }.place(), None).await?.is_some() {
+                found.add(number);
+            }
+        }
+        Ok(found)
     }
 
     async fn select(
@@ -172,6 +211,9 @@ impl SinkService {
             Selection::Ids(ids) => {
                 chosen = by_segment(ids.iter().map(|id| parse_id("ids", id)).collect::<Result<Vec<_>, _>>()?)
             }
+            Selection::Between { .. } | Selection::All if order == Order::Park => {
+                return Err(invalid("ids", "name the events to park; to hold back all of them, pause the sink"));
+            }
             Selection::Between { from_ms, to_ms } => {
                 for day in self.days(from_ms, to_ms)? {
                     for fed in feeds {
@@ -185,7 +227,7 @@ impl SinkService {
             }
             Selection::All => {
                 let mut after = None;
-                while let page @ [.., (last, _)] = &self.parked_ids(name, after, PARKED_STEP).await?[..] {
+                while let page @ [.., (last, _)] = &self.listed_ids(name, Listing::Parked, after, PARKED_STEP).await?[..] {
                     page.iter().for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
                     after = Some(*last);
                 }

@@ -8,16 +8,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::view::{BatchView, Refusal};
-use super::{BATCH_BYTES, BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
+use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
 use crate::access::Caller;
 use crate::cluster::view::{draw, now_ms};
 use crate::error::NodeError;
-use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::log::book::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::EntryId;
+use ringfort_proto::log::pace::Pace;
 use ringfort_proto::log::progress::Outcome;
 use ringfort_proto::log::progress::Progress;
 use ringfort_proto::log::request::{SinkRequest, SinkResponse};
@@ -71,7 +73,7 @@ impl SinkService {
         let until = time::mono() + pull.wait;
         loop {
             self.control.recheck(caller)?;
-            let Taken { batch, changes } = self.take(name, pull.limit, pull.lease).await?;
+            let Taken { batch, changes } = self.take(name, pull.limit, Pace::FULL.bytes_max(), pull.lease).await?;
             let left = until.saturating_duration_since(time::mono());
             if batch.is_some() || left.is_zero() || self.cluster.sends_away() {
                 let events =
@@ -82,7 +84,7 @@ impl SinkService {
         }
     }
 
-    pub(crate) async fn take(&self, name: &str, limit: usize, lease: Duration) -> Result<Taken, NodeError> {
+    pub(crate) async fn take(&self, name: &str, limit: usize, mut bytes_max: usize, lease: Duration) -> Result<Taken, NodeError> {
         let (sink, feeds) = self.find(name).await?;
         if sink.definition.url.is_some() {
             return Err(Reason::Conflict
@@ -94,7 +96,8 @@ impl SinkService {
         let first = usize::try_from(draw()).unwrap_or_default().checked_rem(nodes.len()).unwrap_or(0);
         nodes.rotate_left(first);
         nodes.sort_by_key(|node| self.cluster.is_silent(*node));
-        let (mut leases, mut all, mut bytes_max) = (Vec::new(), Vec::new(), BATCH_BYTES);
+        let mut leases = Vec::new();
+        let mut all = Vec::new();
         for node in nodes {
             if all.len() >= limit || bytes_max == 0 || !all.is_empty() && self.cluster.is_silent(node) {
                 break;
@@ -149,12 +152,41 @@ impl SinkService {
         Ok(())
     }
 
-    /// The oldest waiting entries of the partitions that this node sends.
-    pub(super) async fn gather(&self, name: &str, limit: usize, bytes_max: usize) -> Vec<(Item, Change)> {
+    /// Takes the changes of these keys, each with its bucket, out of a batch. They come again a few seconds later.
+    ///
+    /// # Errors
+    /// A machine has not done it, so the batch must not be confirmed.
+    pub(crate) async fn withhold(&self, name: &str, batch: &str, keys: &[(&str, &Blob)]) -> Result<(), NodeError> {
+        let state = self.control.state();
+        let of_log = |(bucket, key): &(&str, &Blob)| Some((state.log_id(bucket)?, (*key).clone()));
+        let keys: Vec<_> = keys.iter().map(of_log).collect::<Option<_>>().ok_or(NodeError::Busy)?;
+        let withhold = |(node, lease)| {
+            let request = SinkRequest::Withhold { sink: name.to_owned(), lease, keys: keys.clone() };
+            async move { if self.ask(node, request).await == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) } }
+        };
+        join_all(leases_of(batch)?.into_iter().map(withhold)).await.into_iter().collect()
+    }
+
+    pub(super) fn withhold_here(&self, name: &str, lease: u64, keys: &[(BucketId, Blob)]) -> SinkResponse {
+        // An unknown lease cannot be confirmed either.
+        let mut items = self.book().leased(name, lease).unwrap_or_default().to_vec();
+        let keys: BTreeSet<_> = keys.iter().cloned().collect();
+        items.retain(|(_, id)| self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key))));
+        self.book().withhold(name, lease, &items, now_ms());
+        SinkResponse::Done
+    }
+
+    /// The next waiting entries of the partitions that this node sends, except `skipped`.
+    pub(super) async fn gather(&self, name: &str, limit: usize, bytes_max: usize, skipped: &[Item]) -> Vec<(Item, Change)> {
         self.read_new().await;
         let state = self.control.state();
         let feeds: Vec<_> = state.sink(name).iter().flat_map(|sink| sink.feeds.values()).map(|feed| feed.id).collect();
-        let items = self.book().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), now_ms());
+        let items = self.book().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), skipped, now_ms());
+        self.changes_of(name, items, bytes_max).await
+    }
+
+    /// As many of these entries as fit and can be read now.
+    pub(super) async fn changes_of(&self, name: &str, items: Vec<Item>, bytes_max: usize) -> Vec<(Item, Change)> {
         let (mut found, mut bytes) = (Vec::with_capacity(items.len()), 0);
         for (feed, id) in items {
             let Some(change) = self.entry_here(id) else {
@@ -173,7 +205,9 @@ impl SinkService {
             // It reads the objects itself.
             return found.into_iter().map(|(item, _, change)| (item, change)).collect();
         }
-        self.with_records(found, bytes_max).await
+        let (filled, unreadable) = self.with_records(found, bytes_max).await;
+        unreadable.into_iter().for_each(|item| self.book.lock().postpone(item, now_ms()));
+        filled
     }
 
     pub(super) fn entry_here(&self, id: EntryId) -> Option<Change> {
@@ -182,7 +216,7 @@ impl SinkService {
 
     pub(super) async fn lease_here(&self, name: &str, limit: usize, bytes_max: usize, lease_ms: u64) -> SinkResponse {
         let _turn = self.leasing.lock().await;
-        let (found, lease) = (self.gather(name, limit, bytes_max).await, draw());
+        let (found, lease) = (self.gather(name, limit, bytes_max, &[]).await, draw());
         let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
         if items.is_empty() || !self.book().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
             return SinkResponse::NotNow;

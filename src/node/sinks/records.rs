@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -39,18 +38,23 @@ impl SinkService {
 
     /// The first read puts these writes on a quorum. Of two sinks' reads for concurrent writes, the later second one then
     /// meets both.
-    async fn read_record(&self, bucket: Bucket, place: IndexKey, writes: Vec<Dot>) -> Option<(IndexKey, Arc<Object>)> {
-        let first = self.keys.read_acknowledged(&bucket, &place, &writes).await.ok()?.unwrap_or_default();
-        let second = self.keys.read_acknowledged(&bucket, &place, &[]).await.ok()?.unwrap_or_default();
-        Some((place, Arc::new(merge::merge(&first, &second, Kind::Map))))
+    async fn read_record(&self, bucket: Bucket, place: IndexKey, writes: Vec<Dot>) -> (IndexKey, Option<Object>) {
+        let read = async {
+            let first = self.keys.read_acknowledged(&bucket, &place, &writes).await.ok()?.unwrap_or_default();
+            let second = self.keys.read_acknowledged(&bucket, &place, &[]).await.ok()?.unwrap_or_default();
+            Some(merge::merge(&first, &second, Kind::Map))
+        };
+        let record = read.await;
+        (place, record)
     }
 
-    /// Leaves out the entries whose records cannot be read now, and all behind `bytes_max`. They keep waiting.
+    /// Leaves out the entries whose records cannot be read now, and all behind `bytes_max`. They keep waiting. The second
+    /// list has those whose read has failed.
     pub(super) async fn with_records<T>(
         &self,
         entries: Vec<(T, EntryId, Change)>,
         bytes_max: usize,
-    ) -> Vec<(T, Change)> {
+    ) -> (Vec<(T, Change)>, Vec<T>) {
         let (mut maps, mut wanted, mut places) =
             (BTreeMap::new(), Vec::<(Bucket, IndexKey, Vec<Dot>)>::new(), Vec::new());
         for (_, id, change) in &entries {
@@ -70,20 +74,26 @@ impl SinkService {
             pin!(stream::iter(reads).buffer_unordered(AT_ONCE).take_until(tokio::time::sleep(READS_WITHIN)));
         let (mut records, mut bytes) = (BTreeMap::new(), 0);
         while bytes < 4 * bytes_max
-            && let Some(read) = reads.next().await
+            && let Some((place, record)) = reads.next().await
         {
-            bytes += read.as_ref().map_or(0, |(_, record)| record.bytes_about());
-            records.extend(read);
+            bytes += record.as_ref().map_or(0, Object::bytes_about);
+            records.insert(place, record);
         }
         let (mut filled, mut bytes) = (Vec::with_capacity(entries.len()), 0);
+        let mut unreadable = Vec::new();
         for ((item, _, mut change), place) in entries.into_iter().zip(places) {
             if let Some(place) = place {
                 let is_old = time::wall_ms().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
-                let Some(record) = records.get(&place).filter(|it| is_old || it.context.covers(change.version.dot))
-                else {
-                    continue;
-                };
-                change.version = map::version(record).unwrap_or(change.version);
+                match records.get(&place) {
+                    Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
+                        change.version = map::version(record).unwrap_or(change.version);
+                    }
+                    Some(None) => {
+                        unreadable.push(item);
+                        continue;
+                    }
+                    Some(Some(_)) | None => continue,
+                }
             }
             if bytes >= bytes_max {
                 break;
@@ -91,6 +101,6 @@ impl SinkService {
             bytes += change.bytes();
             filled.push((item, change));
         }
-        filled
+        (filled, unreadable)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::{AT_ONCE, BATCH_BYTES, Fed, SinkService, feeds_of};
+use super::{AT_ONCE, Fed, SinkService, feeds_of};
 use crate::access::Caller;
 use crate::error::NodeError;
 use crate::kv::list::Range;
@@ -15,6 +15,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::{Addressees, ENTRY, Segment, Slot};
+use ringfort_proto::log::pace;
 use ringfort_proto::log::progress::{Outcome, Progress};
 use ringfort_proto::log::sink::{Document, SITE, SinkCommand};
 use ringfort_proto::log::tally::Tally;
@@ -67,7 +68,7 @@ impl SinkService {
                 bytes += change.bytes();
                 page.push((id, change));
             }
-            walk.after = (page.len() >= PAGE_ENTRIES || bytes >= 4 * BATCH_BYTES).then(|| key.to_vec());
+            walk.after = (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
             walk.after.is_none()
         };
         self.keys

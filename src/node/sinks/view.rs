@@ -1,6 +1,6 @@
 //! Sinks as the API, the console and the commands show them.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use ringfort_proto::log::sink::Document;
@@ -51,9 +51,16 @@ pub struct BatchView {
 /// An event that a receiver or consumer will not take.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
+    #[serde(alias = "Id", alias = "ID")]
     pub id: String,
-    #[serde(default)]
+    #[serde(default, alias = "Why", deserialize_with = "any_as_text")]
     pub why: String,
+}
+
+/// A reason may be any JSON.
+fn any_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    let json = Option::<Box<RawValue>>::deserialize(from)?;
+    Ok(json.map(|json| serde_json::from_str(json.get()).unwrap_or_else(|_no_text| json.get().to_owned())).unwrap_or_default())
 }
 
 /// One hour of a sink's balance.
@@ -84,7 +91,7 @@ pub struct ParkedView {
     pub bucket: String,
     /// The event's `subject`.
     pub key: String,
-    /// What the receiver said.
+    /// What the receiver said. Empty for an event that waits.
     pub why: String,
     /// None if the value is larger than 16 KiB.
     pub event: Option<Box<RawValue>>,

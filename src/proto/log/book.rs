@@ -10,6 +10,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 
 /// How long a node waits before it sends a partition that it has taken over. Meanwhile the former sender stops and saves.
 pub const TAKEOVER_MS: u64 = 2000;
+/// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
+const POSTPONED_MS: u64 = 5000;
 /// Open and confirmed ones, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
@@ -71,6 +73,10 @@ pub struct Book {
     /// For each sink, the led segments in which something may wait.
     open: BTreeMap<SinkId, BTreeSet<Segment>>,
     leases: BTreeMap<String, BTreeMap<u64, Lease>>,
+    /// For each sink, which of its buckets comes first in the next batch.
+    turns: BTreeMap<String, usize>,
+    /// Until when, by the steady clock.
+    postponed: BTreeMap<(SinkId, PartitionId), u64>,
 }
 
 impl Book {
@@ -190,33 +196,71 @@ impl Book {
         self.ledger.saved(segment, progress);
     }
 
-    /// The oldest waiting entries of a sink that no consumer holds.
-    pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, now_ms: u64) -> Vec<Item> {
+    /// Waiting entries of a sink that no consumer holds and that are not in `skipped`: of each bucket the oldest. The buckets
+    /// take turns, so one whose entries cannot be sent starves no other.
+    pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, skipped: &[Item], now_ms: u64) -> Vec<Item> {
         let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
-        for (feed, id) in leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items) {
+        for (feed, id) in leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items).chain(skipped) {
             out.entry((*feed, id.segment)).or_default().add(id.number);
         }
+        self.postponed.retain(|_, until_ms| now_ms < *until_ms);
+        let mut queues: Vec<_> = feeds.iter().map(|feed| self.oldest(*feed, limit, &out)).collect();
+        queues.retain(|queue| !queue.is_empty());
+        let turn = self.turns.entry(sink.to_owned()).or_default();
+        *turn = turn.wrapping_add(1);
+        let first = turn.checked_rem(queues.len()).unwrap_or(0);
+        queues.rotate_left(first);
+        let rounds = queues.iter().map(Vec::len).max().unwrap_or(0);
+        (0..rounds).flat_map(|nth| queues.iter().filter_map(move |queue| queue.get(nth))).copied().take(limit).collect()
+    }
+
+    fn oldest(&mut self, feed: SinkId, limit: usize, out: &BTreeMap<(SinkId, Segment), Tally>) -> Vec<Item> {
+        let open = self.open.entry(feed).or_default();
+        let is_due = |it: &Segment| !self.unread.contains(it) && !self.postponed.contains_key(&(feed, it.partition));
         let mut items = Vec::new();
-        for feed in feeds {
-            let (open, mut closed, room) = (self.open.entry(*feed).or_default(), Vec::new(), items.len() + limit);
-            for segment in open.iter().copied().filter(|segment| !self.unread.contains(segment)) {
-                let held = self.shelves.get(&segment).map(|shelf| &shelf.held);
-                let waiting = held.map(|held| self.ledger.waiting(*feed, segment, held)).unwrap_or_default();
-                closed.extend(waiting.is_empty().then_some(segment));
-                let free = waiting.without(&out.remove(&(*feed, segment)).unwrap_or_default());
-                items.extend(free.iter().take(room - items.len()).map(|number| (*feed, EntryId { segment, number })));
-                if items.len() == room {
-                    break;
-                }
-            }
-            for segment in &closed {
-                open.remove(segment);
+        let mut closed = Vec::new();
+        for segment in open.iter().copied().filter(is_due) {
+            let held = self.shelves.get(&segment).map(|shelf| &shelf.held);
+            let waiting = held.map(|held| self.ledger.waiting(feed, segment, held)).unwrap_or_default();
+            closed.extend(waiting.is_empty().then_some(segment));
+            let free = waiting.without(out.get(&(feed, segment)).unwrap_or(&Tally::default()));
+            items.extend(free.iter().take(limit - items.len()).map(|number| (feed, EntryId { segment, number })));
+            if items.len() == limit {
+                break;
             }
         }
-        items.sort_by_key(|(_, id)| id.segment.hour);
-        items.truncate(limit);
+        for segment in &closed {
+            open.remove(segment);
+        }
         items
+    }
+
+    /// Lets other entries pass this one, which cannot be sent now. The usual cause is a missing owner, so its whole partition
+    /// waits.
+    pub fn postpone(&mut self, (feed, id): Item, now_ms: u64) {
+        self.postponed.insert((feed, id.segment.partition), now_ms + POSTPONED_MS);
+    }
+
+    /// Whether this node has to send this entry.
+    #[must_use]
+    pub fn is_waiting(&self, (feed, EntryId { segment, number }): Item) -> bool {
+        let is_held = self.shelves.get(&segment).is_some_and(|shelf| shelf.held.contains(number));
+        is_held && self.leads(segment) && !self.ledger.waiting(feed, segment, &Tally::from_iter([number])).is_empty()
+    }
+
+    /// The entries of a lease. None if it is not known.
+    #[must_use]
+    pub fn leased(&self, sink: &str, id: u64) -> Option<&[Item]> {
+        Some(&self.leases.get(sink)?.get(&id)?.items)
+    }
+
+    /// Takes entries out of a lease and postpones them, so that its confirmation leaves them waiting.
+    pub fn withhold(&mut self, sink: &str, id: u64, items: &[Item], now_ms: u64) {
+        if let Some(lease) = self.leases.get_mut(sink).and_then(|leases| leases.get_mut(&id)) {
+            lease.items.retain(|item| !items.contains(item));
+        }
+        items.iter().for_each(|item| self.postpone(*item, now_ms));
     }
 
     /// Holds entries back for a consumer. False if too many leases are open.
@@ -241,6 +285,7 @@ impl Book {
 
     pub fn keep_leases_of(&mut self, exists: impl Fn(&str) -> bool) {
         self.leases.retain(|sink, _| exists(sink));
+        self.turns.retain(|sink, _| exists(sink));
     }
 
     pub fn record(&mut self, (sink, id): Item, outcome: Outcome, why: &str, wall_ms: u64) {
@@ -295,6 +340,20 @@ impl Book {
         self.held(log).filter(|(segment, _)| self.leads(*segment))
     }
 
+    /// The waiting entries of the partitions that this node leads, in the order of their ids, from behind `after`.
+    pub fn waiting(&self, feed: SinkId, log: BucketId, after: Option<EntryId>, limit: usize) -> Vec<EntryId> {
+        let mut ids = Vec::new();
+        for (segment, held) in self.led(log).filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment)) {
+            let waiting = self.ledger.waiting(feed, segment, held);
+            let later = waiting.iter().map(|number| EntryId { segment, number }).filter(|id| Some(*id) > after);
+            ids.extend(later.take(limit - ids.len()));
+            if ids.len() == limit {
+                break;
+            }
+        }
+        ids
+    }
+
     /// The parked entries of the partitions that this node leads, with their reasons.
     pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
         let known = self.led(log).filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
@@ -323,92 +382,4 @@ impl Book {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::kv::causal::Actor;
-    use crate::log::entry::{Addressees, HOUR_MS};
-    use ringfort_base::id::{Incarnation, NodeId};
-
-    const LOG: BucketId = BucketId(9);
-    const SINK: SinkId = SinkId(1);
-    const KEEP_MS: u64 = 1000;
-
-    fn arrange(book: &mut Book, from_ms: Option<u64>) {
-        let log = Log { of: "b".to_owned(), id: LOG, sinks: Sinks::new(SINK, [SINK].into()), keep_ms: KEEP_MS };
-        book.arrange(
-            [(LOG, log)].into(),
-            BucketId(LOG.0 + 1),
-            from_ms.map(|from| ((LOG, PartitionId(0)), from)).into_iter().collect(),
-        );
-    }
-
-    /// One entry in each of these hours.
-    fn book_with<const N: usize>(hours: [u64; N]) -> (Book, [Item; N]) {
-        let (mut book, actor) = (Book::default(), Actor { node: NodeId(1), incarnation: Incarnation(1) });
-        arrange(&mut book, Some(0));
-        let items = hours.map(|hour| {
-            let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
-            let id = EntryId { segment, number: Addressees::UpTo(SINK).number(actor, hour + 1) };
-            book.stored(Slot::Entry(id), 100);
-            book.read(segment, &Progress::default(), 0);
-            (SINK, id)
-        });
-        (book, items)
-    }
-
-    #[test]
-    fn entries_of_a_log_that_is_not_known_yet_are_kept_and_those_of_a_removed_one_are_not() {
-        let (mut book, [(_, id)]) = book_with([1]);
-        let (removed, new) = (BucketId(LOG.0 - 1), BucketId(LOG.0 + 1));
-        for bucket in [removed, new] {
-            book.stored(Slot::Entry(EntryId { segment: Segment { bucket, ..id.segment }, ..id }), 1);
-        }
-        arrange(&mut book, None);
-        assert_eq!([removed, new].map(|log| book.held(log).count()), [0, 1]);
-    }
-
-    #[test]
-    fn a_lease_holds_entries_back_until_it_ends() {
-        let (mut book, [new, old]) = book_with([2, 1]);
-        assert_eq!(book.next("s", &[SINK], 1, 0), [old]);
-        assert!(book.lease("s", 7, vec![old], 0, 50));
-        assert_eq!((book.next("s", &[SINK], 9, 49), book.next("s", &[SINK], 9, 50)), (vec![new], vec![old, new]));
-        assert_eq!([7, 7, 8].map(|lease| book.end_lease("s", lease, 60)), [Some(vec![old]), Some(Vec::new()), None]);
-    }
-
-    #[test]
-    fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
-        let (mut book, [sent, left]) = book_with([1, 2]);
-        arrange(&mut book, None);
-        assert_eq!(book.next("s", &[SINK], 9, 0), []);
-        arrange(&mut book, Some(500));
-        assert_eq!(
-            (book.unread(499).count(), book.unread(500).count(), book.next("s", &[SINK], 9, 500).len()),
-            (0, 2, 0)
-        );
-        let mut theirs = Progress::default();
-        theirs.record(SINK, sent.1.number, Outcome::Delivered);
-        book.read(sent.1.segment, &theirs, 0);
-        book.read(left.1.segment, &Progress::default(), 0);
-        assert_eq!((book.next("s", &[SINK], 9, 500), book.unsaved().count()), (vec![left], 0));
-    }
-
-    #[test]
-    fn a_delivered_entry_stays_for_keep_unless_space_is_short() {
-        for (wall_ms, is_short, goes) in [(KEEP_MS, false, false), (KEEP_MS + 5, false, true), (5, true, true)] {
-            let (mut book, [item]) = book_with([1]);
-            let save = |book: &mut Book| {
-                let progress = book.ledger.known(item.1.segment).unwrap().clone();
-                book.saved(item.1.segment, &progress);
-                book.learn(item.1.segment, &progress);
-                book.take_done().map(|(_, done)| done).unwrap_or_default()
-            };
-            book.record(item, Outcome::Delivered, "", 5);
-            assert!(save(&mut book).is_empty());
-            book.retire(wall_ms, is_short);
-            assert_eq!(save(&mut book).contains(item.1.number), goes);
-            book.removed(item.1);
-            assert_eq!((book.bytes()[&LOG], book.held(LOG).count()), (0, 0));
-        }
-    }
-}
+mod tests;

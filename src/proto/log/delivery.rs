@@ -4,14 +4,20 @@ use super::progress::Outcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 30_000;
+/// Each look for a batch passes over all of them.
+const SUSPECTS_MAX: usize = 1000;
+/// A try that fails pauses the sender, so it is rare while other entries wait.
+const SUSPECT_EVERY_MS: u64 = 10_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
     Taken,
     /// Something in the batch is at fault.
     Rejected,
-    /// The receiver is at fault, or the way to it. A wrong password must never park anything.
+    /// The receiver broke down over this batch, or took too long. A smaller one or another one may pass.
     Failed,
+    /// The receiver takes no batch now, or is not reached. A wrong password must never park anything.
+    Unavailable,
 }
 
 impl Answer {
@@ -20,7 +26,9 @@ impl Answer {
         match status {
             200..=299 => Self::Taken,
             400 | 413 | 415 | 422 => Self::Rejected,
-            _ => Self::Failed,
+            503 => Self::Unavailable,
+            408 | 500.. => Self::Failed,
+            _ => Self::Unavailable,
         }
     }
 }
@@ -54,8 +62,10 @@ impl<E> Delivery<E> {
     /// Takes the answer to the open batch, and returns the entries that now have an outcome.
     pub fn answered(&mut self, answer: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
         let Some(mut batch) = self.open.take() else { return Vec::new() };
-        self.pause_ms =
-            if answer == Answer::Failed { (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX) } else { 0 };
+        self.pause_ms = match answer {
+            Answer::Failed | Answer::Unavailable => (self.pause_ms * 2).clamp(FIRST_PAUSE_MS, PAUSE_MS_MAX),
+            Answer::Taken | Answer::Rejected => 0,
+        };
         self.not_before_ms = now_ms + self.pause_ms;
         let outcome = match answer {
             Answer::Taken => Outcome::Delivered,
@@ -65,9 +75,14 @@ impl<E> Delivery<E> {
                 return Vec::new();
             }
             // Its entries are still waiting, and come again in a new batch.
-            Answer::Failed => return Vec::new(),
+            Answer::Failed | Answer::Unavailable => return Vec::new(),
         };
         batch.into_iter().map(|entry| (entry, outcome)).collect()
+    }
+
+    /// Posts nothing before this time, as the receiver has asked.
+    pub fn pause_until(&mut self, until_ms: u64) {
+        self.not_before_ms = self.not_before_ms.max(until_ms);
     }
 
     /// Whether the next batch is a part of a rejected one.
@@ -79,6 +94,52 @@ impl<E> Delivery<E> {
     #[must_use]
     pub fn not_before_ms(&self) -> u64 {
         self.not_before_ms
+    }
+}
+
+/// Entries that have failed alone. The receiver may break down over just these, so they stay out of other batches. They are
+/// tried again one at a time: now and then, and whenever nothing else waits.
+#[derive(Debug)]
+pub struct Suspects<E> {
+    entries: Vec<E>,
+    due_ms: u64,
+}
+
+impl<E> Default for Suspects<E> {
+    fn default() -> Self {
+        Self { entries: Vec::new(), due_ms: 0 }
+    }
+}
+
+impl<E> Suspects<E> {
+    /// `next_post_ms` is when the sender posts again. Other entries come first then.
+    pub fn add(&mut self, entry: E, next_post_ms: u64) {
+        if self.entries.len() >= SUSPECTS_MAX {
+            self.entries.remove(0);
+        }
+        self.entries.push(entry);
+        self.due_ms = next_post_ms + SUSPECT_EVERY_MS;
+    }
+
+    #[must_use]
+    pub fn all(&self) -> &[E] {
+        &self.entries
+    }
+
+    /// Forgets those that no longer wait.
+    pub fn retain(&mut self, waits: impl FnMut(&E) -> bool) {
+        self.entries.retain(waits);
+    }
+
+    /// Whether one of them comes before the other entries.
+    #[must_use]
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        !self.entries.is_empty() && now_ms >= self.due_ms
+    }
+
+    /// The one that has waited longest. It is no suspect any more unless it fails again.
+    pub fn take(&mut self) -> Option<E> {
+        (!self.entries.is_empty()).then(|| self.entries.remove(0))
     }
 }
 

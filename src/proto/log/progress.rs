@@ -20,7 +20,7 @@ const REASON_BYTES_MAX: usize = 300;
 /// What has become of an entry at one sink. Where senders disagree, the later variant counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The receiver rejects it. It stays until a person decides.
+    /// The receiver rejects it, or a person has set it aside. It stays until a person decides.
     Parked,
     /// A person has given it up.
     Dropped,
@@ -96,6 +96,11 @@ impl Progress {
         self.outcomes.entry((sink, outcome)).or_default().add(number);
         let orders = self.again.range_mut((sink, 0)..=(sink, u64::MAX)).map(|(_, again)| again);
         orders.filter(|again| again.asked.contains(number)).for_each(|again| again.answered.add(number));
+    }
+
+    pub fn park(&mut self, sink: SinkId, number: Dot, why: &str) {
+        self.record(sink, number, Outcome::Parked);
+        self.explain(sink, number, why);
     }
 
     /// Orders these entries to be sent once more, and returns those that owners still keep.
@@ -199,11 +204,9 @@ impl Ledger {
     }
 
     pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome, why: &str) {
-        self.change(id.segment, |known, _| {
-            known.record(sink, id.number, outcome);
-            if outcome == Outcome::Parked {
-                known.explain(sink, id.number, why);
-            }
+        self.change(id.segment, |known, _| match outcome {
+            Outcome::Parked => known.park(sink, id.number, why),
+            Outcome::Dropped | Outcome::Delivered => known.record(sink, id.number, outcome),
         });
     }
 

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::change::Change;
 use super::entry::{EntryId, Segment, SinkId};
 use super::tally::Tally;
+use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,18 @@ pub enum SinkRequest {
     Release {
         sink: String,
         lease: u64,
+    },
+    /// Takes the entries of these keys, each with its log, out of a lease. Release 0.3.0 refuses this and the next request.
+    Withhold {
+        sink: String,
+        lease: u64,
+        keys: Vec<(BucketId, Blob)>,
+    },
+    /// As [`Self::Parked`], for the entries that wait.
+    Waiting {
+        sink: String,
+        after: Option<EntryId>,
+        limit: usize,
     },
 }
 

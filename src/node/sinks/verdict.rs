@@ -1,0 +1,81 @@
+//! Reads which events a receiver refuses in a 2xx answer. Most receivers send nothing or some `OK`. But an answer that may name
+//! refused events and cannot be read confirms nothing.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+
+use super::view::Refusal;
+
+const FIELD: &str = "refused";
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// # Errors
+/// What is wrong with the answer. It never quotes the answer.
+pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
+    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body).trim_ascii();
+    // A framework may encode an answer that its handler has encoded already.
+    let inner = serde_json::from_slice::<String>(body).ok();
+    let body = inner.as_ref().map_or(body, |text| text.trim().as_bytes());
+    if let Ok(fields) = serde_json::from_slice::<BTreeMap<String, &RawValue>>(body) {
+        let lists = fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case(FIELD)).map(|(_, list)| listed(list));
+        let lists: Option<Vec<_>> = lists.collect();
+        return lists.map(|all| all.concat()).ok_or("its `refused` is no list of objects with an `id`");
+    }
+    // Without the zero bytes, the word shows also in UTF-16.
+    let letters: Vec<u8> = body.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
+    let may_refuse = body.starts_with(b"{") || letters.windows(FIELD.len()).any(|word| word == FIELD.as_bytes());
+    if may_refuse && serde_json::from_slice::<&RawValue>(body).is_err() { Err("it is broken JSON") } else { Ok(Vec::new()) }
+}
+
+/// An id may also stand alone.
+fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
+    if ["null", "false", "0"].contains(&list.get()) {
+        return Some(Vec::new());
+    }
+    let one = |member: &RawValue| match serde_json::from_str(member.get()) {
+        Ok(id) => Some(Refusal { id, why: String::new() }),
+        Err(_no_text) => serde_json::from_str(member.get()).ok(),
+    };
+    serde_json::from_str::<Vec<&RawValue>>(list.get()).ok()?.into_iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::refused;
+
+    fn read(body: &[u8]) -> Option<Vec<(String, String)>> {
+        refused(body).ok().map(|all| all.into_iter().map(|it| (it.id, it.why)).collect())
+    }
+
+    #[test]
+    fn an_answer_without_refusals_confirms_all() {
+        let echo = r#"{"json":[{"data":{"refused":1}}]}"#;
+        for body in ["", "OK", "<html>fine</html>", "{}", "[]", r#"{"refused":null}"#, r#"{"stored":5,"refused":0}"#, echo] {
+            assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
+        }
+    }
+
+    #[test]
+    fn any_reason_is_taken() {
+        for (body, why) in [
+            (r#"{"refused":[{"id":"a","why":"no"}]}"#, "no"),
+            (r#"{"refused":[{"id":"a","why":null}]}"#, ""),
+            (r#"{"refused":[{"id":"a","why":{"code":7}}]}"#, r#"{"code":7}"#),
+            ("\u{feff}{\"Refused\":[{\"ID\":\"a\"}]}\r\n", ""),
+            (r#""{\"refused\":[\"a\"]}""#, ""),
+        ] {
+            assert_eq!(read(body.as_bytes()), Some(vec![("a".to_owned(), why.to_owned())]), "{body}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_answer_confirms_nothing() {
+        let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
+        let broken = [r#"{"refu"#, r#"{'refused': ['a']}"#, r#"Warning: x {"refused":["a"]}"#];
+        let unfit = [r#"{"refused":3}"#, r#"{"refused":[7]}"#, r#"{"refused":[{"why":"no"}]}"#, r#"{"refused":{"a":"no"}}"#];
+        for body in broken.into_iter().chain(unfit).map(str::as_bytes).chain([utf16.as_slice()]) {
+            assert_eq!(read(body), None, "{}", body.escape_ascii());
+        }
+    }
+}
