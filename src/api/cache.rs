@@ -157,7 +157,8 @@ async fn write(
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored =
         node.cache().store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
-    let changed = "a source has changed or the result was dropped since the ticket was given; nothing was stored; ask again";
+    let changed =
+        "a source has changed or the result was dropped since the ticket was given; nothing was stored; ask again";
     stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
 }
 

@@ -127,7 +127,9 @@ pub(crate) static ROUTES: Routes = Routes {
             described::waiting,
         ),
         Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", || routing::post(park)),
+            Route::new("POST", "/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", || {
+                routing::post(park)
+            }),
             described::park,
         ),
         Endpoint::new(

@@ -172,7 +172,7 @@ async fn answer(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let call = body::whole(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
+    let call = body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
     let reply = node.site().answer(gate::bearer(&headers).unwrap_or_default(), caller.from, &call.bytes).await?;
     Ok(([(header::CONTENT_TYPE, BYTES)], reply).into_response())
 }

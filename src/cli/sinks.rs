@@ -169,7 +169,12 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         SinkCommand::Waiting { sink, limit } => return waiting(client, sink, *limit as usize, as_json).await,
         SinkCommand::Park { sink, id } => {
             let ids = distinct(id);
-            return report(order_ids(client, &sink.path("/park"), &ids).await?, (ids.len(), "waiting"), "parked", as_json);
+            return report(
+                order_ids(client, &sink.path("/park"), &ids).await?,
+                (ids.len(), "waiting"),
+                "parked",
+                as_json,
+            );
         }
         SinkCommand::Parked(sink) => return parked(client, sink, as_json).await,
         SinkCommand::Retry(arguments) => return settle(client, arguments, ("retry", "to send again"), as_json).await,

@@ -165,7 +165,9 @@ static ROUTES: &[Route] = &[
     Route::new("POST", sinks::LIST, Need::Operate, "Make a sink", || post(sinks::create)),
     Route::new("GET", sinks::ONE, Need::Observe, "One sink, its parked events and its balance", || get(sinks::show)),
     Route::new("POST", sinks::ONE, Need::Operate, "Change a sink", || post(sinks::change)),
-    Route::new("POST", sinks::ACTION, Need::Operate, "Pause, copy, resend, park, retry, drop or remove", || post(sinks::act)),
+    Route::new("POST", sinks::ACTION, Need::Operate, "Pause, copy, resend, park, retry, drop or remove", || {
+        post(sinks::act)
+    }),
     Route::new("GET", sources::LIST, Need::Observe, "All sources", || get(sources::list)),
     Route::new("POST", sources::LIST, Need::Operate, "Make a source", || post(sources::create)),
     Route::new("GET", sources::ONE, Need::Observe, "One source and its runs", || get(sources::show)),

@@ -25,6 +25,8 @@ use ringfort_node::{Node, worker};
 
 /// Time between two pieces of a request's body; a slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same on a slow line, whose queue may hold many seconds and which then loses packets.
+const SLOW_LINE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a request's body may take before its rate is judged: small ones over a bad radio come in bursts.
 const BODY_GRACE: Duration = Duration::from_secs(20);
 /// Bytes a second of a request's body after [`BODY_GRACE`]: a third of what the slowest radio in use (NB-IoT) sends.
@@ -51,12 +53,23 @@ pub struct Whole {
 /// # Errors
 /// 413, 503, 408, or 400 where the client broke off.
 pub async fn whole(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
+    read_whole(node, headers, Arriving::new(body), max).await
+}
+
+/// The same at any rate, from a sender that is known and may be behind a very slow line.
+///
+/// # Errors
+/// As [`whole`].
+pub async fn whole_at_any_rate(node: &Node, headers: &HeaderMap, body: Body, max: usize) -> Result<Whole, Problem> {
+    read_whole(node, headers, Arriving { rest: Some(SLOW_LINE_STALL_TIMEOUT), ..Arriving::new(body) }, max).await
+}
+
+async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, max: usize) -> Result<Whole, Problem> {
     let announced = announced(headers);
     if announced.is_some_and(|len| len > max as u64) {
         return Err(too_large(max));
     }
     let announced = announced.and_then(|len| usize::try_from(len).ok()).unwrap_or_default();
-    let mut arriving = Arriving::new(body);
     let mut room: Vec<Permit> = Vec::new();
     let mut all = Vec::new();
     while let Some(piece) = arriving.next_piece().await? {

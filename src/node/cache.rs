@@ -218,7 +218,8 @@ impl Cache {
                     return Ok(Lookup::Computing(job));
                 }
                 self.tickets.fetch_add(1, Ordering::Relaxed);
-                let ticket = Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
+                let ticket =
+                    Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
                 Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.place)))
             }
         })

@@ -1,10 +1,11 @@
 //! The link to a second site. Each direction is the pull sink [`SITE`] of the sending cluster. The site that ran `link` calls
-//! the other (`driver`, over a `line`), which `answer`s. Both read and merge objects through `transfer`.
+//! the other (`driver` and `flow`, over a `line`), which `answer`s. Both read and merge objects through `transfer`.
 //! [`ringfort_proto::site::exchange`] explains why nothing deleted comes back.
 
 mod answer;
 mod compare;
 mod driver;
+mod flow;
 mod health;
 mod line;
 mod linking;
@@ -33,7 +34,7 @@ use ringfort_proto::kv::key::IndexKey;
 #[cfg(doc)]
 use ringfort_proto::log::sink::SITE;
 use ringfort_proto::site::Link;
-use ringfort_proto::site::exchange::Frame;
+use ringfort_proto::site::exchange::{self, Frame};
 use ringfort_store::partition::open::DiskStore;
 
 pub struct SiteService {
@@ -96,7 +97,7 @@ impl SiteService {
     }
 
     fn frame<T>(&self, body: T) -> Frame<T> {
-        Frame { cluster: self.cluster.who.cluster, level: self.control.state().level(), body }
+        Frame { cluster: self.cluster.who.cluster, level: self.control.state().level().min(exchange::LEVEL), body }
     }
 }
 

@@ -26,12 +26,12 @@ use ringfort_base::time;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::register;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::program::{Holder, Life, Program};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
-use ringfort_proto::register;
 use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
 
 mod dispatcher;

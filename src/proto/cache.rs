@@ -122,7 +122,8 @@ impl Ticket {
         // As numbers, so that the time does not tell how many bytes fit.
         let fits = u128::from_le_bytes(*signature) == u128::from_le_bytes(Self::signature(secret, result, body));
         let first = || codec::unseal(1, b"", body).map(|(sources, state)| Self { sources, state, last_drop: None });
-        let second = codec::unseal(2, b"", body).map(|(sources, state, it)| Self { sources, state, last_drop: Some(it) });
+        let second =
+            codec::unseal(2, b"", body).map(|(sources, state, it)| Self { sources, state, last_drop: Some(it) });
         second.or_else(|_other_version| first()).ok().filter(|_| fits)
     }
 }

@@ -2,6 +2,7 @@
 //! keeps it. [`invite`] is the line that makes a link, and [`exchange`] is what the sites say to each other.
 
 pub mod exchange;
+pub mod first_link;
 pub mod invite;
 #[cfg(test)]
 mod tests;

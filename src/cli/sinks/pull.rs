@@ -63,7 +63,9 @@ pub(super) async fn pull(client: &Client, arguments: &PullArguments, as_json: bo
         if let Some(batch) = batch {
             let lines: String = events.iter().flat_map(|event| [event.get(), "\n"]).collect();
             if wait == "0s" {
-                consumer.pace.succeeded(Load { entries: events.len(), bytes: lines.len() }, time::millis(began.elapsed()));
+                consumer
+                    .pace
+                    .succeeded(Load { entries: events.len(), bytes: lines.len() }, time::millis(began.elapsed()));
             }
             write_durably(into, &sink.name, &lines).map_err(failed)?;
             consumer.confirm(&batch).await?;
@@ -131,7 +133,8 @@ impl Consumer<'_> {
             let path = self.arguments.sink.path(&rest(self.pace));
             let mut status = None;
             // Only silence has a limit. On a slow line the whole answer may take any time.
-            let silent = |_elapsed| Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target()));
+            let silent =
+                |_elapsed| Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target()));
             let once = async {
                 let headers = [("content-type", "application/json")];
                 let sent = self.client.send(method.clone(), &path, &headers, full(body.to_owned()));

@@ -9,12 +9,16 @@ use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
-use super::{Connection, Endpoint, Stream};
+use super::{Connection, Endpoint, Stream, retry_after};
 
-/// How long a server may send nothing.
-const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The slowest upload that does not count as a stall.
 const BYTES_PER_S_MIN: u64 = 4096;
+
+pub struct Answer {
+    pub status: StatusCode,
+    pub body: Vec<u8>,
+    pub retry_after: Option<Duration>,
+}
 
 pub struct Session {
     endpoint: Endpoint,
@@ -30,11 +34,17 @@ impl Session {
         Ok(Self { endpoint, sender, connection: Connection(Some(Box::new(connection))) })
     }
 
-    /// Sends a POST and reads its whole answer.
+    /// Sends a POST and reads its whole answer. The server may send nothing for as long as `patience`.
     ///
     /// # Errors
     /// For people. The server may have got the request, and the session is spent.
-    pub async fn post(&mut self, bearer: &str, body: Bytes, bytes_max: usize) -> Result<(StatusCode, Vec<u8>), String> {
+    pub async fn post(
+        &mut self,
+        bearer: &str,
+        body: Bytes,
+        bytes_max: usize,
+        patience: Duration,
+    ) -> Result<Answer, String> {
         let (Self { endpoint, sender, connection }, upload_s) = (self, body.len() as u64 / BYTES_PER_S_MIN);
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
         let request = Request::post(endpoint.uri.path())
@@ -46,16 +56,17 @@ impl Session {
             sender.ready().await?;
             sender.send_request(request).await
         });
-        let response = timeout(STALL_TIMEOUT + Duration::from_secs(upload_s), sent).await;
+        let response = timeout(patience + Duration::from_secs(upload_s), sent).await;
         let response = response.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
+        let retry_after = retry_after(response.headers());
         let (status, mut body, mut all) = (response.status(), response.into_body(), Vec::new());
         let stalled = |_late| failed(&"the answer stopped");
-        while let Some(frame) = timeout(STALL_TIMEOUT, connection.drive(body.frame())).await.map_err(stalled)? {
+        while let Some(frame) = timeout(patience, connection.drive(body.frame())).await.map_err(stalled)? {
             all.extend_from_slice(&frame.map_err(|error| failed(&error))?.into_data().unwrap_or_default());
             if all.len() > bytes_max {
                 return Err(failed(&"the answer is too large"));
             }
         }
-        Ok((status, all))
+        Ok(Answer { status, body: all, retry_after })
     }
 }

@@ -16,7 +16,8 @@ impl Cache {
     /// Adds the bucket of markers before the first ticket. The cache also works without it, as during an update.
     pub(super) async fn start_drops(&self, caller: &Caller) {
         let state = self.control.state();
-        let is_allowed = || state.level() >= Level::TWO || Level::TWO.format().is_some_and(|it| state.check_raise(&it).is_ok());
+        let is_allowed =
+            || state.level() >= Level::TWO || Level::TWO.format().is_some_and(|it| state.check_raise(&it).is_ok());
         if !state.buckets.contains_key(DROPS_BUCKET)
             && is_allowed()
             && let Err(error) = self.control.order(caller, Command::StartCacheDrops).await

@@ -69,7 +69,10 @@ impl Keys {
             Form::Ndjson => {
                 let strong_fields = self.view().state.schema(bucket.id).strong.clone();
                 let origin = Origin { definition: bucket.definition.clone(), strong_fields };
-                Text::Lines { definition: Some(origin).filter(|it| !it.definition.is_usual()), spacing: Spacing::Flattened }
+                Text::Lines {
+                    definition: Some(origin).filter(|it| !it.definition.is_usual()),
+                    spacing: Spacing::Flattened,
+                }
             }
             Form::Csv(style) => {
                 let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;

@@ -66,7 +66,9 @@ impl<'e> Event<'e> {
         if let Json::Portable(json) = json {
             self.data = embed::on_one_line(json);
             self.datacontenttype = if says_json { content_type } else { "application/json" };
-        } else if let Some(text) = text.filter(|text| matches!(json, Json::Invalid) && !says_json && !text.contains('\0')) {
+        } else if let Some(text) =
+            text.filter(|text| matches!(json, Json::Invalid) && !says_json && !text.contains('\0'))
+        {
             self.data = serde_json::value::to_raw_value(text).ok();
             // Without a type a reader takes `data` for JSON.
             self.datacontenttype = if content_type.is_empty() { "text/plain" } else { content_type };

@@ -110,7 +110,13 @@ impl SinkService {
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn list(&self, name: &str, listing: Listing, after: Option<&str>, limit: usize) -> Result<Vec<ParkedView>, NodeError> {
+    pub async fn list(
+        &self,
+        name: &str,
+        listing: Listing,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<ParkedView>, NodeError> {
         let (_, feeds) = self.find(name).await?;
         let after = after.map(|id| parse_id("after", id)).transpose()?;
         if !(1..=PARKED_PAGE_MAX).contains(&limit) {
@@ -227,7 +233,9 @@ impl SinkService {
             }
             Selection::All => {
                 let mut after = None;
-                while let page @ [.., (last, _)] = &self.listed_ids(name, Listing::Parked, after, PARKED_STEP).await?[..] {
+                while let page @ [.., (last, _)] =
+                    &self.listed_ids(name, Listing::Parked, after, PARKED_STEP).await?[..]
+                {
                     page.iter().for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
                     after = Some(*last);
                 }

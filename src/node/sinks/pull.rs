@@ -84,7 +84,13 @@ impl SinkService {
         }
     }
 
-    pub(crate) async fn take(&self, name: &str, limit: usize, mut bytes_max: usize, lease: Duration) -> Result<Taken, NodeError> {
+    pub(crate) async fn take(
+        &self,
+        name: &str,
+        limit: usize,
+        mut bytes_max: usize,
+        lease: Duration,
+    ) -> Result<Taken, NodeError> {
         let (sink, feeds) = self.find(name).await?;
         if sink.definition.url.is_some() {
             return Err(Reason::Conflict
@@ -171,13 +177,21 @@ impl SinkService {
         // An unknown lease cannot be confirmed either.
         let mut items = self.book().leased(name, lease).unwrap_or_default().to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
-        items.retain(|(_, id)| self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key))));
+        items.retain(|(_, id)| {
+            self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key)))
+        });
         self.book().withhold(name, lease, &items, now_ms());
         SinkResponse::Done
     }
 
     /// The next waiting entries of the partitions that this node sends, except `skipped`.
-    pub(super) async fn gather(&self, name: &str, limit: usize, bytes_max: usize, skipped: &[Item]) -> Vec<(Item, Change)> {
+    pub(super) async fn gather(
+        &self,
+        name: &str,
+        limit: usize,
+        bytes_max: usize,
+        skipped: &[Item],
+    ) -> Vec<(Item, Change)> {
         self.read_new().await;
         let state = self.control.state();
         let feeds: Vec<_> = state.sink(name).iter().flat_map(|sink| sink.feeds.values()).map(|feed| feed.id).collect();

@@ -96,7 +96,10 @@ impl Reply {
             },
             Answer::Rejected => {
                 let why = format!("{says}: {}", String::from_utf8_lossy(body).trim());
-                Self { why: why.trim_end_matches([':', ' ']).to_owned(), ..Self::without_answer(Answer::Rejected, says) }
+                Self {
+                    why: why.trim_end_matches([':', ' ']).to_owned(),
+                    ..Self::without_answer(Answer::Rejected, says)
+                }
             }
             answer @ (Answer::Failed | Answer::Unavailable) => {
                 let retry_after = call::retry_after(&response.headers).unwrap_or_default();
@@ -149,8 +152,14 @@ impl SinkService {
             self.errors.lock().retain(|name, _| senders.contains_key(name));
             for (name, target) in wanted {
                 senders.entry(name.clone()).or_insert_with(|| {
-                    let sender =
-                        Sender { service: Arc::clone(self), name, target: target.clone(), authorities: Vec::new(), pace: Pace::FULL, suspects: Suspects::default() };
+                    let sender = Sender {
+                        service: Arc::clone(self),
+                        name,
+                        target: target.clone(),
+                        authorities: Vec::new(),
+                        pace: Pace::FULL,
+                        suspects: Suspects::default(),
+                    };
                     Running(target, worker::spawn("sink", sender.run()))
                 });
             }

@@ -25,7 +25,11 @@ pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     // Without the zero bytes, the word shows also in UTF-16.
     let letters: Vec<u8> = body.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
     let may_refuse = body.starts_with(b"{") || letters.windows(FIELD.len()).any(|word| word == FIELD.as_bytes());
-    if may_refuse && serde_json::from_slice::<&RawValue>(body).is_err() { Err("it is broken JSON") } else { Ok(Vec::new()) }
+    if may_refuse && serde_json::from_slice::<&RawValue>(body).is_err() {
+        Err("it is broken JSON")
+    } else {
+        Ok(Vec::new())
+    }
 }
 
 /// An id may also stand alone.
@@ -51,7 +55,9 @@ mod tests {
     #[test]
     fn an_answer_without_refusals_confirms_all() {
         let echo = r#"{"json":[{"data":{"refused":1}}]}"#;
-        for body in ["", "OK", "<html>fine</html>", "{}", "[]", r#"{"refused":null}"#, r#"{"stored":5,"refused":0}"#, echo] {
+        for body in
+            ["", "OK", "<html>fine</html>", "{}", "[]", r#"{"refused":null}"#, r#"{"stored":5,"refused":0}"#, echo]
+        {
             assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
         }
     }
@@ -73,7 +79,8 @@ mod tests {
     fn an_unreadable_answer_confirms_nothing() {
         let utf16: Vec<u8> = r#"{"refused":["a"]}"#.bytes().flat_map(|byte| [0, byte]).collect();
         let broken = [r#"{"refu"#, r#"{'refused': ['a']}"#, r#"Warning: x {"refused":["a"]}"#];
-        let unfit = [r#"{"refused":3}"#, r#"{"refused":[7]}"#, r#"{"refused":[{"why":"no"}]}"#, r#"{"refused":{"a":"no"}}"#];
+        let unfit =
+            [r#"{"refused":3}"#, r#"{"refused":[7]}"#, r#"{"refused":[{"why":"no"}]}"#, r#"{"refused":{"a":"no"}}"#];
         for body in broken.into_iter().chain(unfit).map(str::as_bytes).chain([utf16.as_slice()]) {
             assert_eq!(read(body), None, "{}", body.escape_ascii());
         }

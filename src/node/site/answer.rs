@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::transfer::Packed;
 use super::{SiteService, invalid};
 use crate::access::Caller;
 use crate::error::NodeError;
@@ -11,6 +12,7 @@ use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::log::pace::Pace;
 use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
 use ringfort_proto::site::{Invite, Link, Role, SiteCommand, Terms, invite};
 
@@ -52,6 +54,11 @@ impl SiteService {
             (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
                 Reply::Offer { stock: self.stock(&terms).await?, terms }
             }
+            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Survey(bucket))
+                if terms.buckets.contains(&bucket) =>
+            {
+                Reply::Contents(self.contents(&bucket).await?)
+            }
             (Admitted::Invited(invite), Call::Accept { hash, theirs, is_new }) => {
                 let link = self.answering(cluster, invite.terms, hash);
                 self.accept(link, theirs, Some(invite.hash), is_new, from).await?
@@ -86,6 +93,7 @@ impl SiteService {
             }
         }
         let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
+        self.require_level_for_maps(&caller, &link.terms, &theirs).await?;
         let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
         self.control.order(&caller, Command::Site(command)).await.map(|_| Reply::Done)
     }
@@ -104,26 +112,28 @@ impl SiteService {
             }
             Call::Deliver(delivery) if direction.receives() => {
                 let again = match delivery {
-                    Some((floors, parcel)) => self.unpack(terms, &floors, parcel).await?,
+                    Some((floors, parcel)) => self.unpack(terms, &floors, parcel).await.for_the_sender()?,
                     None => Vec::new(),
                 };
                 Reply::Delivered { floors: self.floors(), again }
             }
             Call::Fetch { done, lease_ms } if direction.sends() => {
-                if let Some(batch) = done {
-                    self.confirm(&batch).await?;
-                }
-                let Some((batch, wanted)) =
-                    self.next_batch(Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX))).await?
-                else {
-                    return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
-                };
-                let (parcel, rest) = self.pack(terms, wanted).await?;
-                Reply::Parcel { batch: Some(batch), parcel, rest }
+                self.fetch(terms, done, lease_ms, Pace::FULL).await?
+            }
+            Call::FetchSome { done, lease_ms, entries_max } if direction.sends() => {
+                self.fetch(terms, done, lease_ms, Pace::of(entries_max)).await?
             }
             Call::Read(wanted) if direction.sends() => {
-                let (parcel, rest) = self.pack(terms, wanted).await?;
-                Reply::Parcel { batch: None, parcel, rest }
+                let Packed { parcel, rest, stuck } = self.pack(terms, wanted, Pace::FULL).await;
+                // The caller asks for them again, and withholds them when nothing else is left.
+                let rest = [rest, stuck.keys].concat();
+                match stuck.error {
+                    Some(error) if parcel.objects.is_empty() => return Err(error),
+                    Some(_) | None => Reply::Parcel { batch: None, parcel, rest },
+                }
+            }
+            Call::Withhold { batch, keys } if direction.sends() => {
+                self.withhold(&batch, &keys).await.map(|()| Reply::Done)?
             }
             Call::Compare { bucket, after, until, sum, now_ms } if terms.buckets.contains(&bucket) => {
                 Reply::Page(Some(self.page(&bucket, &after, until, now_ms).await?).filter(|page| page.sum() != sum))
@@ -136,10 +146,26 @@ impl SiteService {
             | Call::Accept { .. }
             | Call::Deliver(_)
             | Call::Fetch { .. }
+            | Call::FetchSome { .. }
+            | Call::Withhold { .. }
+            | Call::Survey(_)
             | Call::Read(_)
             | Call::Compare { .. } => {
                 return Err(forbidden("the link does not cover this direction or bucket"));
             }
         })
+    }
+
+    async fn fetch(&self, terms: &Terms, done: Option<String>, lease_ms: u64, pace: Pace) -> Result<Reply, NodeError> {
+        if let Some(batch) = done {
+            self.confirm(&batch).await?;
+        }
+        let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
+        let Some(batch) = self.next_batch(lease, pace).await? else {
+            return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
+        };
+        let Packed { parcel, rest, stuck } = self.pack(terms, batch.keys, pace).await;
+        self.withhold(&batch.name, &stuck.keys).await?;
+        Ok(Reply::Parcel { batch: Some(batch.name), parcel, rest })
     }
 }

@@ -2,20 +2,18 @@
 //! connection. Two drivers at a time do no harm, so there is no election.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::flow::Flow;
 use super::line::Line;
-use super::{SiteService, failed, unexpected};
+use super::{SiteService, unexpected};
 use crate::cluster::view::draw;
-use crate::error::NodeError;
 use ringfort_base::backoff::Backoff;
-use ringfort_base::time;
-use ringfort_proto::log::sink::SITE;
-use ringfort_proto::site::exchange::{self, Call, Floors, News, Reply, Report};
+use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
 use ringfort_proto::site::{Dial, Link};
 
 pub(super) const BEAT: Duration = Duration::from_secs(1);
@@ -23,91 +21,6 @@ pub(super) const BEAT: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(500);
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// The changes of a batch that fails come again after its lease.
-const LEASE_MIN: Duration = Duration::from_secs(5);
-const LEASE_MAX: Duration = Duration::from_secs(3600);
-/// Parcels of one batch in a row that the receiver may ask for again in full.
-const FRUITLESS_MAX: u32 = 8;
-
-/// One direction of the link.
-struct Flow<'s> {
-    line: Line<'s>,
-    /// Grows with the time that a batch takes, so that a slow line can still confirm it.
-    lease: Duration,
-    /// When sending: the other site's last floors.
-    floors: Option<Floors>,
-    /// When receiving: the batch that the next call confirms.
-    done: Option<String>,
-}
-
-/// Counts the parcels of a batch that made no progress.
-#[derive(Default)]
-struct Fruitless(u32);
-
-impl Fruitless {
-    fn note(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
-        self.0 = if again > 0 && again >= sent { self.0 + 1 } else { 0 };
-        if self.0 > FRUITLESS_MAX { Err(failed("the receiving site keeps asking for the same keys")) } else { Ok(()) }
-    }
-}
-
-impl Flow<'_> {
-    fn took(&mut self, began: Instant) {
-        self.lease = (began.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
-    }
-
-    async fn send(&mut self, site: &SiteService, link: &Link) -> Result<(), NodeError> {
-        let mut floors = if let Some(floors) = self.floors.take() {
-            floors
-        } else {
-            let Reply::Delivered { floors, .. } = self.line.call(Call::Deliver(None)).await? else {
-                return Err(unexpected());
-            };
-            floors
-        };
-        if let Some((batch, mut wanted)) = site.next_batch(self.lease).await? {
-            let (began, mut fruitless) = (time::mono(), Fruitless::default());
-            while !wanted.is_empty() {
-                let (parcel, rest) = site.pack(&link.terms, wanted).await?;
-                let count = parcel.objects.len();
-                let reply = self.line.call(Call::Deliver(Some((floors, parcel)))).await;
-                if reply.is_err() {
-                    // A batch that cannot be read here keeps its lease instead, so that others pass it.
-                    site.sinks.release(SITE, &batch).await?;
-                }
-                let Reply::Delivered { floors: newer, again } = reply? else { return Err(unexpected()) };
-                fruitless.note(count, again.len())?;
-                (floors, wanted) = (newer, [rest, again].concat());
-            }
-            self.took(began);
-            site.confirm(&batch).await?;
-        }
-        self.floors = Some(floors);
-        Ok(())
-    }
-
-    async fn receive(&mut self, site: &SiteService, link: &Link) -> Result<(), NodeError> {
-        let (began, mut fruitless, mut fetched) = (time::mono(), Fruitless::default(), None);
-        let mut call = Call::Fetch { done: self.done.take(), lease_ms: time::millis(self.lease) };
-        loop {
-            let floors = site.floors();
-            let Reply::Parcel { batch, parcel, rest } = self.line.call(call).await? else { return Err(unexpected()) };
-            let count = parcel.objects.len();
-            let again = site.unpack(&link.terms, &floors, parcel).await?;
-            fruitless.note(count, again.len())?;
-            fetched = fetched.or(batch);
-            if rest.is_empty() && again.is_empty() {
-                break;
-            }
-            call = Call::Read([rest, again].concat());
-        }
-        if fetched.is_some() {
-            self.took(began);
-        }
-        self.done = fetched;
-        Ok(())
-    }
-}
 
 impl SiteService {
     /// Runs until the node stops.
@@ -159,14 +72,14 @@ impl SiteService {
         if !direction.sends() {
             return;
         }
-        let mut flow = Flow { line, lease: LEASE_MIN, floors: None, done: None };
+        let mut flow = Flow::new(self, link, line, is_outgoing);
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
         loop {
-            let outcome = if is_outgoing { flow.send(self, link).await } else { flow.receive(self, link).await };
-            *error.lock() = outcome.as_ref().err().map(ToString::to_string);
+            let outcome = if is_outgoing { Box::pin(flow.send()).await } else { Box::pin(flow.receive()).await };
+            *error.lock() = outcome.as_ref().err().map(ToString::to_string).or_else(|| flow.why_keys_wait());
             match outcome {
                 Ok(()) => backoff.reset(),
-                Err(_) => sleep(backoff.wait(draw())).await,
+                Err(_) => sleep(backoff.wait(draw()).max(flow.retry_after())).await,
             }
         }
     }
@@ -194,7 +107,7 @@ impl SiteService {
                     News::Contact { theirs: None, error: Some(other.err().unwrap_or_else(unexpected).to_string()) }
                 }
             });
-            sleep(BEAT).await;
+            sleep(BEAT.max(line.retry_after)).await;
         }
     }
 

@@ -1,20 +1,25 @@
 //! One connection to any machine of the other site. After a failure it tries the next machine.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use super::{SiteService, failed};
 use crate::error::NodeError;
 use crate::worker;
 use ringfort_base::id::ClusterId;
 use ringfort_net::call::Endpoint;
-use ringfort_net::call::session::Session;
+use ringfort_net::call::session::{Answer, Session};
 use ringfort_net::roots;
 use ringfort_proto::site::Dial;
 use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 
+/// How long the other site may send nothing.
+const PATIENCE: Duration = Duration::from_secs(20);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Of a text from the other site.
@@ -29,8 +34,9 @@ pub(super) struct Line<'s> {
     /// The address to try first.
     next: usize,
     session: Option<Session>,
-    /// The last call was answered 401.
-    pub(super) is_unknown_there: bool,
+    /// The status with which the last call was refused, and the pause that it asked for.
+    pub(super) refused: Option<StatusCode>,
+    pub(super) retry_after: Duration,
 }
 
 /// `HOST:PORT` of an address, as `may_call` lists it.
@@ -73,22 +79,49 @@ fn refusal(status: StatusCode, answer: &[u8]) -> String {
 
 impl<'s> Line<'s> {
     pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
-        Self { site, other, dial: dial.clone(), next: 0, session: None, is_unknown_there: false }
+        Self { site, other, dial: dial.clone(), next: 0, session: None, refused: None, retry_after: Duration::ZERO }
     }
 
-    /// Tries each address once. A forwarded port may take a connection although the machine behind it is dead.
+    /// Whether the last call may have failed for its size: it got no answer, or one that proxies give to large and slow calls.
+    pub(super) fn may_be_too_large(&self) -> bool {
+        self.refused.is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
+    }
+
+    /// As [`Self::call`], but all tries together have this time, and the first may use all of it.
+    pub(super) async fn call_within(&mut self, call: Call, deadline: Duration) -> Result<Reply, NodeError> {
+        let late = |_elapsed| Err(failed(format!("the other site did not answer in {} s", deadline.as_secs())));
+        timeout(deadline, self.try_each_address(call, deadline)).await.unwrap_or_else(late)
+    }
+
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
+        self.try_each_address(call, PATIENCE).await
+    }
+
+    /// A forwarded port may take a connection although the machine behind it is dead.
+    async fn try_each_address(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
+        let is_new_call = matches!(call, Call::Survey(_));
         let body = Bytes::from(self.site.frame(call).encode());
         let (mut refused, mut unreached) = (None, None);
-        self.is_unknown_there = false;
+        self.refused = None;
+        self.retry_after = Duration::ZERO;
         // One try more, because a connection that has rested may be closed without this side knowing.
         for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
-            match self.post(body.clone()).await {
+            match self.post(body.clone(), patience).await {
                 Ok(None) => {}
-                Ok(Some((status, answer))) if status.is_success() => return self.reply(&answer).map_err(failed),
-                Ok(Some((status, answer))) => {
-                    self.is_unknown_there = status == StatusCode::UNAUTHORIZED;
-                    refused = Some(refusal(status, &answer));
+                Ok(Some(answer)) if answer.status.is_success() => {
+                    self.refused = None;
+                    self.retry_after = Duration::ZERO;
+                    return self.reply(&answer.body).map_err(failed);
+                }
+                Ok(Some(answer)) if is_new_call && answer.status == StatusCode::UNPROCESSABLE_ENTITY => {
+                    return Err(failed(
+                        "the other site cannot say what its buckets hold; update it to release 0.4.0 or newer",
+                    ));
+                }
+                Ok(Some(Answer { status, body, retry_after })) => {
+                    self.refused = Some(status);
+                    self.retry_after = retry_after.unwrap_or_default();
+                    refused = Some(refusal(status, &body));
                     if status.is_client_error() {
                         break;
                     }
@@ -114,7 +147,7 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
     }
 
     /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
-    async fn post(&mut self, body: Bytes) -> Result<Option<(StatusCode, Vec<u8>)>, String> {
+    async fn post(&mut self, body: Bytes, patience: Duration) -> Result<Option<Answer>, String> {
         let mut session = if let Some(session) = self.session.take() {
             session
         } else {
@@ -124,9 +157,9 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
             let Ok(endpoint) = endpoint else { return Ok(None) };
             Self::open(&self.dial, endpoint).await?
         };
-        let (status, answer) = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX).await?;
-        self.session = status.is_success().then_some(session);
-        Ok(Some((status, answer)))
+        let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await?;
+        self.session = answer.status.is_success().then_some(session);
+        Ok(Some(answer))
     }
 
     async fn open(dial: &Dial, endpoint: Endpoint) -> Result<Session, String> {

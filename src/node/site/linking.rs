@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hyper::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -19,19 +20,27 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::bucket::{Definition, Kind};
+use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::log::sink::{self, SITE};
-use ringfort_proto::site::exchange::{self, Call, Reply, Stock};
+use ringfort_proto::site::exchange::{Call, Reply, Stock};
+use ringfort_proto::site::first_link::{self, Contents, Obstacle};
 use ringfort_proto::site::invite::{self, Code};
 use ringfort_proto::site::{Dial, Invite, Link, Role, Site, SiteCommand, Terms};
 
 const INVITE_MS: u64 = 3_600_000;
+/// Keys of one bucket that a site reads before a link, which takes a few seconds.
+const SURVEYED_KEYS_MAX: usize = 100_000;
 const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
     let ms = text.map_or(Ok(default_ms), time::parse_duration_ms).map_err(|why| invalid(field, why))?;
     if (1000..=DURATION_MS_MAX).contains(&ms) { Ok(ms) } else { Err(invalid(field, "between 1s and 7d")) }
+}
+
+fn whole_range() -> Range {
+    Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward }
 }
 
 fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> {
@@ -100,6 +109,7 @@ impl SiteService {
             return Err(invalid("invite", "it is for other buckets or another direction; copy its line unchanged"));
         }
         let mine = self.stock(&terms).await?;
+        self.require_level_for_maps(caller, &terms, &definitions(&theirs)).await?;
         let (hash, since_ms) = (invite::hash(lasting.secret.reveal()), self.cluster.time_ms());
         let command = Command::Site(SiteCommand::Link {
             link: Box::new(Link { other, terms, role: Role::Calls(lasting), since_ms }),
@@ -109,15 +119,66 @@ impl SiteService {
         });
         // The other site changes only if this one can follow.
         State::clone(&self.control.state()).apply(command.clone())?;
-        if let Some(bucket) = exchange::filled_twice(&mine, &theirs).filter(|_| !asked.merge) {
-            let why = format!(
-                "bucket `{bucket}` has values on both sites, so keys that one of them has deleted would come back; remove \
-                 the bucket on the site with the older data, or add `--merge`"
-            );
-            return Err(Reason::Conflict.because(why).into());
-        }
+        self.check_contents(&mut line, [&mine, &theirs], asked.merge).await?;
         line.call(Call::Accept { hash, theirs: definitions(&mine), is_new: state.site_link().is_none() }).await?;
         self.control.order(caller, command).await.map(drop)
+    }
+
+    pub(super) async fn require_level_for_maps(
+        &self,
+        caller: &Caller,
+        terms: &Terms,
+        theirs: &BTreeMap<String, Definition>,
+    ) -> Result<(), NodeError> {
+        if self.control.state().newly_linked_maps(terms, theirs).is_empty() {
+            return Ok(());
+        }
+        self.control.require_level(caller, Level::TWO).await
+    }
+
+    /// Refuses the first bucket that the link would spoil.
+    async fn check_contents(
+        &self,
+        line: &mut Line<'_>,
+        [mine, theirs]: [&BTreeMap<String, Stock>; 2],
+        merge: bool,
+    ) -> Result<(), NodeError> {
+        let is_linked = |name: &String| [mine, theirs].iter().all(|site| site.get(name).is_some_and(|it| it.is_linked));
+        for name in mine.keys().chain(theirs.keys()).filter(|name| !is_linked(name)).collect::<BTreeSet<_>>() {
+            let here = if mine.contains_key(name) { self.contents(name).await? } else { Contents::default() };
+            let matters = |stock: &Stock| stock.definition.kind == Kind::Map || !here.is_empty();
+            let there = if theirs.get(name).is_some_and(matters) {
+                let Reply::Contents(there) = line.call(Call::Survey(name.clone())).await? else {
+                    return Err(unexpected());
+                };
+                there
+            } else {
+                Contents::default()
+            };
+            if let Some(obstacle) =
+                first_link::obstacle(here, there).filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
+            {
+                return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn contents(&self, name: &str) -> Result<Contents, NodeError> {
+        let bucket = self.control.view().named(name)?.clone();
+        let kind = bucket.definition.kind;
+        let now_ms = time::wall_ms();
+        let mut contents = Contents::default();
+        let mut keys = 0;
+        let note = |_: &[u8], object: &Object| {
+            keys += 1;
+            contents.note(kind, object, now_ms) && keys < SURVEYED_KEYS_MAX
+        };
+        self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
+        if keys >= SURVEYED_KEYS_MAX {
+            contents.assume_more(kind);
+        }
+        Ok(contents)
     }
 
     /// The line that the other site admits, its terms as this site sees them, and its buckets.
@@ -130,7 +191,7 @@ impl SiteService {
             match line.call(Call::Offer).await {
                 Ok(Reply::Offer { terms, stock }) => return Ok((line, terms.reversed(), stock)),
                 Ok(_) => return Err(unexpected()),
-                Err(_) if line.is_unknown_there => {}
+                Err(_) if line.refused == Some(StatusCode::UNAUTHORIZED) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -141,9 +202,13 @@ impl SiteService {
     pub(super) async fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
         let (state, mut all) = (self.control.state(), BTreeMap::new());
         for (name, bucket) in state.visible_buckets().filter(|(name, _)| terms.buckets.contains(*name)) {
-            let page =
-                self.keys.list(name, Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward }, 1).await?;
-            let has_values = !page.keys.is_empty() || page.next.is_some();
+            self.control.view().check_open(name)?;
+            let mut has_values = false;
+            let note = |_: &[u8], _: &Object| {
+                has_values = true;
+                false
+            };
+            self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
             let is_linked = state.site_link().is_some_and(|link| link.terms.buckets.contains(name));
             all.insert(name.clone(), Stock { definition: bucket.definition.clone(), has_values, is_linked });
         }

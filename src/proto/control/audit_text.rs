@@ -60,7 +60,9 @@ impl Command {
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
             Self::RaiseFences { register, .. } => format!("ends all fences of register `{register}`"),
-            Self::RaiseFloors { .. } => "raises new fences and version numbers above those of the lost cluster".to_owned(),
+            Self::RaiseFloors { .. } => {
+                "raises new fences and version numbers above those of the lost cluster".to_owned()
+            }
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),

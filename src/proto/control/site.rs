@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
@@ -92,6 +93,17 @@ impl State {
         Ok(())
     }
 
+    /// The maps that these terms add to the link. Their rule against a TTL needs level 2.
+    #[must_use]
+    pub fn newly_linked_maps(&self, terms: &Terms, theirs: &BTreeMap<String, Definition>) -> Vec<String> {
+        let is_new = |name: &&String| self.site_link().is_none_or(|link| !link.terms.buckets.contains(*name));
+        let is_map = |name: &&String| {
+            let here = self.buckets.get(*name).map(|bucket| &bucket.definition);
+            here.or(theirs.get(*name)).is_some_and(|definition| definition.kind == Kind::Map)
+        };
+        terms.buckets.iter().filter(is_new).filter(is_map).cloned().collect()
+    }
+
     fn link_site(
         &mut self,
         link: Link,
@@ -100,6 +112,16 @@ impl State {
     ) -> Result<(), Refused> {
         self.check_other_site(link.other)?;
         self.check_terms(&link.terms)?;
+        if self.level() >= Level::TWO {
+            for name in self.newly_linked_maps(&link.terms, &theirs) {
+                let here = self.buckets.get(&name).map(|bucket| &bucket.definition);
+                if here.into_iter().chain(theirs.get(&name)).any(|definition| definition.ttl_ms.is_some()) {
+                    let remedy = format!("run `ringfort bucket set {name} --ttl none` where it has one");
+                    return Err(Reason::Conflict.because(format!("map `{name}` has a ttl; {NO_TTL}; {remedy}")));
+                }
+                self.sections.site.without_ttl.insert(name);
+            }
+        }
         for name in &link.terms.buckets {
             theirs.get(name).map_or(Ok(()), |definition| super::registers::check_may_be_sent(name, definition.kind))?;
             match (self.buckets.get(name).map(|bucket| bucket.definition.kind), theirs.remove(name)) {

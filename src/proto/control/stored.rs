@@ -70,7 +70,20 @@ pub struct Sections {
 impl Sections {
     /// Those in use, by rising tag.
     fn encode(&self, lives: &Lives) -> postcard::Result<Vec<(u32, Blob)>> {
-        let Self { format, documents, sources, sinks, site, fences, schemas, settings, removed_tokens, fleets, restored_ms, first_bucket_of_level_two } = self;
+        let Self {
+            format,
+            documents,
+            sources,
+            sinks,
+            site,
+            fences,
+            schemas,
+            settings,
+            removed_tokens,
+            fleets,
+            restored_ms,
+            first_bucket_of_level_two,
+        } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
             documents.is_used().then(|| (DOCUMENTS, postcard::to_stdvec(documents))),

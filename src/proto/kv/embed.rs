@@ -78,7 +78,9 @@ fn first_token(json: &str) -> &str {
     };
     let length = match json.bytes().next() {
         Some(b'"') => json.bytes().skip(1).position(ends_text).map(|inside| inside + 2),
-        Some(b'0'..=b'9') => json.bytes().position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-')),
+        Some(b'0'..=b'9') => {
+            json.bytes().position(|byte| !matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-'))
+        }
         _ => Some(1),
     };
     json.get(..length.unwrap_or(json.len())).unwrap_or(json)
@@ -86,7 +88,8 @@ fn first_token(json: &str) -> &str {
 
 fn is_portable_number(number: &str) -> bool {
     let fits_a_double = |(_, exponent): (&str, &str)| {
-        exponent.trim_start_matches(['+', '-', '0']).len() <= EXPONENT_DIGITS_MAX && number.parse().is_ok_and(f64::is_finite)
+        exponent.trim_start_matches(['+', '-', '0']).len() <= EXPONENT_DIGITS_MAX
+            && number.parse().is_ok_and(f64::is_finite)
     };
     number.len() <= NUMBER_BYTES_MAX && number.split_once(['e', 'E']).is_none_or(fits_a_double)
 }
@@ -112,7 +115,8 @@ mod tests {
     #[test]
     fn json_that_a_common_parser_refuses_is_extreme() {
         let others = [r#"{"kwh":-1e999}"#, "[1e-99999]", r#""\ud800""#, r#"{"\udc00":1}"#].map(str::to_owned);
-        for json in [nested(DEPTH_MAX + 1), nested(20_000), "9".repeat(NUMBER_BYTES_MAX + 1)].into_iter().chain(others) {
+        for json in [nested(DEPTH_MAX + 1), nested(20_000), "9".repeat(NUMBER_BYTES_MAX + 1)].into_iter().chain(others)
+        {
             assert!(matches!(Json::of(json.as_bytes()), Json::Extreme), "{json:.40}");
         }
         assert!(matches!(Json::of(b"[1"), Json::Invalid));

@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use self::edit::Write;
 use self::patch::{Change, Fault, Patch};
-use self::record::Field;
+use self::record::{Field, Shape};
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, Outcome, Refusal};
 use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
@@ -192,6 +192,18 @@ pub fn is_sound(object: &Object) -> bool {
         && record.root.is_sound(&object.context)
         && json.as_deref().is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
         && record.siblings(json, top) == object.siblings
+}
+
+/// Whether a record has a whole number that was set, and whether it has an add.
+#[must_use]
+pub fn counter_parts(object: &Object) -> (bool, bool) {
+    let mut parts = (false, false);
+    Record::of(object).unwrap_or_default().root.visit(&mut |item| {
+        let is_add = item.run().is_some();
+        parts.0 |= !is_add && item.shape() == Some(Shape::Counter);
+        parts.1 |= is_add;
+    });
+    parts
 }
 
 /// The record as a sink delivers it. A record that includes another has a higher version.

@@ -343,7 +343,8 @@ impl Book {
     /// The waiting entries of the partitions that this node leads, in the order of their ids, from behind `after`.
     pub fn waiting(&self, feed: SinkId, log: BucketId, after: Option<EntryId>, limit: usize) -> Vec<EntryId> {
         let mut ids = Vec::new();
-        for (segment, held) in self.led(log).filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment)) {
+        for (segment, held) in self.led(log).filter(|(segment, _)| after.is_none_or(|after| *segment >= after.segment))
+        {
             let waiting = self.ledger.waiting(feed, segment, held);
             let later = waiting.iter().map(|number| EntryId { segment, number }).filter(|id| Some(*id) > after);
             ids.extend(later.take(limit - ids.len()));

@@ -116,8 +116,12 @@ mod tests {
         for bytes_per_s in [100, 300, 2000, 6000, 1_000_000] {
             for (count, entry_bytes) in [(4000, 1000), (400, 50_000), (20, 1 << 20)] {
                 for mut pace in [Pace::FULL, Pace::CAUTIOUS] {
-                    let (took_ms, best_ms) = send(&mut pace, count, entry_bytes, |load| load.bytes as u64 * 1000 / bytes_per_s);
-                    assert!(took_ms <= best_ms * 5 / 4, "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {best_ms}");
+                    let (took_ms, best_ms) =
+                        send(&mut pace, count, entry_bytes, |load| load.bytes as u64 * 1000 / bytes_per_s);
+                    assert!(
+                        took_ms <= best_ms * 5 / 4,
+                        "{bytes_per_s} B/s, {entry_bytes} B: {took_ms} ms for {best_ms}"
+                    );
                 }
             }
         }

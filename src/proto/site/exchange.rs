@@ -11,12 +11,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Terms;
+use super::first_link::Contents;
 use crate::control::format::Level;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
 use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
 use crate::log::change::{Cause, Change};
+use crate::log::pace;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, PartitionId};
@@ -24,13 +26,15 @@ use ringfort_base::limits::MERGED_BYTES_MAX;
 
 pub const PATH: &str = "/v1/site/exchange";
 /// A parcel ends with the object that takes it past this size.
-pub const PARCEL_BYTES: usize = 1024 * 1024;
+const PARCEL_BYTES: usize = pace::BYTES_MAX;
 /// Has room for a parcel with the largest object, or a page of a comparison with the longest keys.
 pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
 /// Keys in one parcel.
 pub const KEYS_MAX: usize = 500;
 /// Differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
+/// The level whose objects cross the line. A site at a higher level names this one, so its link to an older release works on.
+pub const LEVEL: Level = Level::ONE;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
 
@@ -102,6 +106,14 @@ pub struct Parcel {
     pub steady_ms: u64,
 }
 
+impl Parcel {
+    /// Rather too many.
+    #[must_use]
+    pub fn bytes_about(&self) -> usize {
+        self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.bytes_about()).sum()
+    }
+}
+
 /// Whether an object from outside keeps the invariants that merges and responses rely on.
 #[must_use]
 pub fn is_sound(object: &Object, kind: Kind) -> bool {
@@ -145,16 +157,9 @@ pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stock {
     pub definition: Definition,
+    /// Or deleted keys. Only a caller of release 0.3.0 decides by this; later ones ask for a [`Call::Survey`].
     pub has_values: bool,
     pub is_linked: bool,
-}
-
-/// The first bucket that has values on both sites and is not linked on both. Neither site knows what the other has deleted
-/// from it, so a link would bring those keys back.
-#[must_use]
-pub fn filled_twice<'s>(mine: &'s BTreeMap<String, Stock>, theirs: &BTreeMap<String, Stock>) -> Option<&'s String> {
-    let clash = |one: &Stock, other: &Stock| one.has_values && other.has_values && !(one.is_linked && other.is_linked);
-    mine.iter().find(|(name, one)| theirs.get(*name).is_some_and(|other| clash(one, other))).map(|(name, _)| name)
 }
 
 /// What a site says of itself every few seconds.
@@ -258,6 +263,19 @@ pub enum Call {
         now_ms: u64,
     },
     Grant(Granted),
+    /// What does this bucket hold? Release 0.3.0 refuses this call and the following ones, which a healthy link never makes.
+    Survey(String),
+    /// As [`Self::Fetch`], for a smaller batch.
+    FetchSome {
+        done: Option<String>,
+        lease_ms: u64,
+        entries_max: usize,
+    },
+    /// These keys of a batch were not merged. They must keep waiting when it is confirmed.
+    Withhold {
+        batch: String,
+        keys: Vec<Wanted>,
+    },
 }
 
 /// Variants are appended, never reordered.
@@ -285,6 +303,7 @@ pub enum Reply {
     },
     /// None if the sums are equal.
     Page(Option<Page>),
+    Contents(Contents),
 }
 
 /// What one node tells the others of its own cluster, because only one of them talks to the other site.

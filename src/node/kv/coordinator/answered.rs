@@ -45,7 +45,10 @@ mod tests {
     fn the_latest_answers_are_kept() {
         let answered = Answered::default();
         for op in 0..=ANSWERS_KEPT_MAX as u64 {
-            answered.keep((BucketId(1), OpId(op.into())), Done { context: Context::new(), stamp: Stamp(op), acked_by: Vec::new() });
+            answered.keep(
+                (BucketId(1), OpId(op.into())),
+                Done { context: Context::new(), stamp: Stamp(op), acked_by: Vec::new() },
+            );
         }
         assert!(answered.find((BucketId(1), OpId(0))).is_none() && answered.find((BucketId(2), OpId(1))).is_none());
         assert_eq!(answered.find((BucketId(1), OpId(1))).map(|done| done.stamp), Some(Stamp(1)));

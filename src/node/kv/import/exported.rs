@@ -72,10 +72,17 @@ pub enum Spacing {
 }
 
 /// Writes the live values of a key; nothing where there are none.
-pub fn write(key: &Key, live: &[&Sibling], now_ms: u64, (bucket, spacing): (Option<&Origin>, Spacing), to: &mut Vec<u8>) -> io::Result<()> {
+pub fn write(
+    key: &Key,
+    live: &[&Sibling],
+    now_ms: u64,
+    (bucket, spacing): (Option<&Origin>, Spacing),
+    to: &mut Vec<u8>,
+) -> io::Result<()> {
     let values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
     let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
-        one_line(sibling, kind, &body.0).filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
+        one_line(sibling, kind, &body.0)
+            .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
     };
     let texts: Vec<_> = values.iter().map(as_json).collect();
     let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {

@@ -204,7 +204,8 @@ impl Keys {
         // A row that replaces and differs here is written whatever others hold; they need not be asked.
         let here =
             (existing == ExistingRow::Replace && self.owns(&wanted.place)).then(|| self.0.store.newest(&wanted.place));
-        let compared = here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
+        let compared =
+            here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
         let known = compared.filter(|it| it.must_write).map(|it| it.effect);
         // In a bucket of siblings a write first reads what it replaces.
         if let Some(effect) = known
@@ -267,7 +268,8 @@ impl Keys {
     /// Takes the strong fields out of a record. None if it has none.
     fn take_strong_fields(&self, place: &IndexKey, record: &mut Action) -> Result<Option<StrongFields>, NodeError> {
         let view = self.view();
-        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(place.bucket()), record) else {
+        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(place.bucket()), record)
+        else {
             return Ok(None);
         };
         let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);

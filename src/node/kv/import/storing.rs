@@ -183,7 +183,10 @@ impl Storing {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
         if count > 1 && kind != Kind::Siblings {
-            return Err(format!("the key has {count} values side by side, and a bucket of kind {} keeps one", kind.name()));
+            return Err(format!(
+                "the key has {count} values side by side, and a bucket of kind {} keeps one",
+                kind.name()
+            ));
         }
         let excess = match (kind, entry.values.as_mut_slice()) {
             (Kind::Strong | Kind::Register, [Action::Put { ttl_ms: Some(_), .. }]) => {
@@ -295,7 +298,11 @@ impl Storing {
 
 /// Of a value in its object, rather too many.
 fn stored_bytes(value: &Action) -> usize {
-    if let Action::Put { content_type, body, .. } = value { content_type.len() + body.0.len() + SIBLING_BYTES } else { 0 }
+    if let Action::Put { content_type, body, .. } = value {
+        content_type.len() + body.0.len() + SIBLING_BYTES
+    } else {
+        0
+    }
 }
 
 /// Why writes cannot put these values side by side.

@@ -92,7 +92,9 @@ fn a_delivered_entry_stays_for_keep_unless_space_is_short() {
 fn buckets_take_turns_however_old_their_entries_are() {
     let other = (SinkId(2), BucketId(LOG.0 + 1));
     let mut book = Book::default();
-    let log = |(sink, id): (SinkId, BucketId)| (id, Log { of: String::new(), id, sinks: Sinks::new(other.0, [sink].into()), keep_ms: 0 });
+    let log = |(sink, id): (SinkId, BucketId)| {
+        (id, Log { of: String::new(), id, sinks: Sinks::new(other.0, [sink].into()), keep_ms: 0 })
+    };
     let leads = [LOG, other.1].map(|log| ((log, PartitionId(0)), 0));
     book.arrange([(SINK, LOG), other].map(log).into(), BucketId(99), leads.into());
     let actor = Actor { node: NodeId(1), incarnation: Incarnation(1) };
@@ -101,7 +103,8 @@ fn buckets_take_turns_however_old_their_entries_are() {
         book.stored(Slot::Entry(EntryId { segment, number: Addressees::UpTo(other.0).number(actor, count) }), 1);
         book.read(segment, &Progress::default(), 0);
     }
-    let mut feeds_of_next = |limit| book.next("s", &[SINK, other.0], limit, &[], 0).iter().map(|it| it.0).collect::<Vec<_>>();
+    let mut feeds_of_next =
+        |limit| book.next("s", &[SINK, other.0], limit, &[], 0).iter().map(|it| it.0).collect::<Vec<_>>();
     let full = feeds_of_next(500);
     assert!(full.len() == 500 && full.contains(&other.0));
     assert_ne!(feeds_of_next(1), feeds_of_next(1));
