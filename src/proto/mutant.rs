@@ -82,6 +82,8 @@ pub enum Mutant {
     OneActorForAllBuckets,
     /// A first link takes a bucket with only deleted keys for an empty one.
     LinkIgnoresDeletes,
+    /// A site purges a deleted record while the other may still add to its counter.
+    PurgeARemovedCounter,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -198,6 +198,7 @@ pub fn mutant_named(name: &str) -> Option<Mutant> {
         .chain(LOG_MUTANTS)
         .chain(STRONG_MUTANTS)
         .chain(MAP_MUTANTS)
+        .chain(SITE_MUTANTS)
         .find(|mutant| format!("{mutant:?}") == name)
 }
 
@@ -258,3 +259,7 @@ pub const STRONG_MUTANTS: [Mutant; 8] = [
 /// Those that only a world with maps can catch.
 pub const MAP_MUTANTS: [Mutant; 4] =
     [Mutant::MergeRevivesAnItem, Mutant::ForgetARemovedTotal, Mutant::ForwardTwice, Mutant::IgnoreABound];
+
+/// Those that only a world with two sites can catch.
+pub const SITE_MUTANTS: [Mutant; 3] =
+    [Mutant::OneActorForAllBuckets, Mutant::LinkIgnoresDeletes, Mutant::PurgeARemovedCounter];

@@ -19,13 +19,14 @@ mod node;
 mod queue;
 mod records;
 mod rng;
+pub mod sites;
 pub mod tasks;
 mod wire;
 mod words;
 mod world;
 
 pub use campaign::{ALL_MUTANTS, Campaign, fault_named, mutant_named, promise_named, yardstick};
-pub use campaign::{LOG_MUTANTS, MAP_MUTANTS, STRONG_MUTANTS};
+pub use campaign::{LOG_MUTANTS, MAP_MUTANTS, SITE_MUTANTS, STRONG_MUTANTS};
 pub use check::Promise;
 pub use faults::Fault;
 pub use ringfort_proto::mutant::Mutant;

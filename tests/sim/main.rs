@@ -1,7 +1,7 @@
-//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --duels] [--trace]`:
+//! `cargo run -p ringfort-sim -- [--seed N | --seeds COUNT [--from N]] [--mutant NAME] [--fault NAME]... [--calm] [--watched | --sinks | --strong | --maps | --duels | --sites] [--trace]`:
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
 //! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
-//! `--maps` has records and a strong field.
+//! `--maps` has records and a strong field; `--sites` runs `sites.rs`.
 
 use std::process::ExitCode;
 
@@ -11,6 +11,7 @@ fn main() -> ExitCode {
     let (mut seed, mut count, mut from, mut mutant, mut traced) = (None, 200, 0, None, false);
     let (mut faults, mut looks_for, mut calm, mut watched) = (Vec::new(), None, false, false);
     let (mut sinks, mut strong, mut maps, mut duels) = (false, false, false, false);
+    let mut sites = false;
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         let flags = [
@@ -20,6 +21,7 @@ fn main() -> ExitCode {
             ("--strong", &mut strong),
             ("--maps", &mut maps),
             ("--duels", &mut duels),
+            ("--sites", &mut sites),
             ("--calm", &mut calm),
         ];
         if let Some((_, flag)) = flags.into_iter().find(|(name, _)| *name == argument) {
@@ -39,10 +41,17 @@ fn main() -> ExitCode {
         };
         if known.is_none() {
             eprintln!(
-                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --duels, --trace"
+                "--seed N | --seeds COUNT [--from N], with --mutant NAME, --promise NAME, --fault NAME (more than once), --calm, --watched, --sinks, --strong, --maps, --duels, --sites, --trace"
             );
             return ExitCode::from(64);
         }
+    }
+    if sites {
+        let mut counts = ringfort_sim::sites::Counts::default();
+        let mut seeds = seed.map_or(from..from + count, |seed| seed..seed + 1);
+        let ended = seeds.try_for_each(|seed| ringfort_sim::sites::run(seed, mutant, &mut counts));
+        println!("{}", ended.as_ref().map_or_else(String::clone, |()| format!("no violation: {counts:?}")));
+        return verdict(ended.is_ok());
     }
     if duels {
         let answered = (from..from + count).map(|seed| ringfort_sim::duel::run(seed, mutant)).sum::<Result<usize, _>>();

@@ -1,11 +1,11 @@
 //! The simulator's verdicts: the shipped cores keep the promises under every fault, and a core with one rule broken is
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
-use ringfort_sim::MAP_MUTANTS;
 use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
 };
+use ringfort_sim::{MAP_MUTANTS, SITE_MUTANTS, sites};
 
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
@@ -272,5 +272,24 @@ fn every_mutant_of_maps_is_caught() {
     {
         let plan = Plan { maps: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
+    }
+}
+
+#[test]
+fn two_sites_lose_nothing_and_count_nothing_twice() {
+    let mut counts = sites::Counts::default();
+    for seed in 0..100 {
+        sites::run(seed, None, &mut counts).unwrap_or_else(|broken| panic!("{broken}"));
+    }
+    let sites::Counts { writes, merges, cuts, purges, late, links, merged_links, refused_links, recreated } = counts;
+    let all = [writes, merges, cuts, purges, late, links, merged_links, refused_links, recreated];
+    assert!(all.iter().all(|count| *count >= 100), "{counts:?}");
+}
+
+#[test]
+fn every_mutant_of_sites_is_caught() {
+    for mutant in SITE_MUTANTS {
+        let is_caught = |seed| sites::run(seed, Some(mutant), &mut sites::Counts::default()).is_err();
+        assert!((0..MUTANT_SEEDS).any(is_caught), "{mutant:?} is not caught");
     }
 }

@@ -15,6 +15,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::{rng, time};
 use ringfort_net::peer::round_trips::Pings;
+use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
@@ -23,10 +24,12 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Bucket, State, restore};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
+use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::log::book::Log;
 use ringfort_proto::log::entry::Addressees;
 use ringfort_proto::message::{Ended, Notice};
+use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
 
 /// Why there is no answer.
@@ -94,6 +97,8 @@ pub struct View {
     buckets: HashMap<BucketId, Known>,
     /// See [`View::operation_scope`].
     name_hashes: HashMap<BucketId, u64>,
+    /// Buckets that are shared with a second site.
+    linked: BTreeSet<BucketId>,
     /// Buckets that an unfinished restore keeps closed.
     closed: BTreeSet<String>,
     /// The source that owns each mirrored bucket.
@@ -113,7 +118,19 @@ impl View {
         let first = state.sections.first_bucket_of_level_two;
         let newer = state.user_buckets().filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
         let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
-        Self { index, logs: state.logs(), state, buckets, name_hashes, closed, mirrors }
+        let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
+        let linked = linked.filter_map(|name| Some(state.buckets.get(name)?.id)).collect();
+        Self { index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
+    }
+
+    /// For how much longer the second site needs this tombstone, even if it has got it.
+    pub(crate) fn tombstone_kept_ms(&self, place: &IndexKey, object: &Object, time: Time) -> u64 {
+        let written_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
+        if self.linked.contains(&place.bucket()) {
+            exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
+        } else {
+            0
+        }
     }
 
     /// The bytes that make an `Idempotency-Key` that of one key. They come from the bucket's name, so that a second site

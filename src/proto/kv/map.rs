@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use self::edit::Write;
 use self::patch::{Change, Fault, Patch};
-use self::record::{Field, Shape};
+use self::record::{Field, Part, Shape};
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, Outcome, Refusal};
 use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
@@ -204,6 +204,17 @@ pub fn counter_parts(object: &Object) -> (bool, bool) {
         parts.1 |= is_add;
     });
     parts
+}
+
+/// Until when a deleted record remembers the counters that it has removed. None for any other object.
+#[must_use]
+pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
+    top(object).filter(|_| object.siblings.first().is_some_and(|view| view.content == Content::Tombstone))?;
+    let mut latest = None;
+    Record::of(object)?.root.visit(&mut |item| {
+        latest = latest.max(matches!(item.part, Part::Reset { .. }).then_some(item.stamp));
+    });
+    latest.map(|stamp| (stamp.0 >> 16) + edit::RESET_KEPT_MS)
 }
 
 /// The record as a sink delivers it. A record that includes another has a higher version.

@@ -19,6 +19,7 @@ use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
 use crate::log::change::{Cause, Change};
 use crate::log::pace;
+use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, PartitionId};
@@ -134,6 +135,16 @@ pub fn is_sound(object: &Object, kind: Kind) -> bool {
         && object.siblings.is_sorted_by(|one, next| one.dot < next.dot)
         && object.siblings.iter().all(is_sound)
         && (kind == Kind::Siblings || object.siblings.len() <= 1)
+}
+
+/// For how much longer a linked bucket keeps this tombstone. A deleted record remembers how much of each counter it removed. If
+/// it were purged and written again, the other site would forget that too, and a concurrent add would bring the whole count back.
+#[must_use]
+pub fn tombstone_kept_ms(object: &Object, now_ms: u64) -> u64 {
+    map::resets_kept_until_ms(object)
+        .filter(|_| !Mutant::PurgeARemovedCounter.is_on())
+        .unwrap_or(0)
+        .saturating_sub(now_ms)
 }
 
 /// What a received object changes here, for the sinks of this site.

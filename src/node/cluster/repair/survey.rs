@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::cluster::repair::count;
+use crate::cluster::view::View;
 use crate::error::NodeError;
 use crate::kv::mint::memory;
 use crate::{Node, worker};
@@ -60,7 +61,7 @@ impl Survey {
     }
 
     /// In order: objects of a bucket follow each other.
-    fn add(&mut self, place: &IndexKey, object: &Object, time: Time) -> u64 {
+    fn add(&mut self, view: &View, place: &IndexKey, object: &Object, time: Time) -> u64 {
         let entry = merkle::entry(place.as_bytes(), object.fingerprint());
         let size = size_of_live(object);
         match self.buckets.last_mut() {
@@ -73,7 +74,7 @@ impl Survey {
         self.keys += 1;
         let memory = memory();
         if let Some(in_ms) = purge::goes_in_ms(object, memory, time) {
-            let from_ms = memory.now_ms.saturating_add(in_ms);
+            let from_ms = memory.now_ms.saturating_add(in_ms.max(view.tombstone_kept_ms(place, object, time)));
             self.tombstones_from_ms = Some(self.tombstones_from_ms.map_or(from_ms, |first| first.min(from_ms)));
         }
         let bytes = place.as_bytes().len() as u64 + size_of_values(object);
@@ -193,8 +194,9 @@ impl Node {
             let page = worker::block("looking through a partition", move || {
                 node.keys().wait_for_all_of_it()?;
                 let (mut bytes, mut last, time) = (0, None, node.time_to_remove());
+                let view = node.view();
                 node.0.store.scan_partition(partition, after.as_ref(), &mut |place, object| {
-                    bytes += survey.add(place, &object, time);
+                    bytes += survey.add(&view, place, &object, time);
                     if bytes < SURVEY_PAGE_BYTES {
                         return ControlFlow::Continue(());
                     }

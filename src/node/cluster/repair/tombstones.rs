@@ -203,8 +203,10 @@ impl Node {
             let (mut tombstones, mut highest) = (Vec::new(), None);
             let time = node.time_to_remove();
             let unsent = node.site().unsent(partition);
+            let view = node.view();
             walk.visit(&node, &mut |place, object| {
-                if purge::may_go(&object, memory(), time) && !unsent.contains(place) {
+                let is_needed = || unsent.contains(place) || view.tombstone_kept_ms(place, &object, time) > 0;
+                if purge::may_go(&object, memory(), time) && !is_needed() {
                     tombstones.push((place.clone(), object.fingerprint()));
                     highest = highest.max(object.top().map(|(stamp, _)| stamp));
                 }

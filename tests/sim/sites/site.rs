@@ -1,0 +1,282 @@
+//! One site: its control state, two machines that each hold every key, and the log of what the other site lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::model::{Change, Known};
+use super::{BUCKETS, KEYS, Name};
+use crate::rng::Rng;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{ClusterId, Incarnation, NodeId, OpId, PartitionId};
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::purge::{self, Floor};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Birth, Command, State};
+use ringfort_proto::kv::bucket::{Definition, Kind};
+use ringfort_proto::kv::causal::{Actor, Context};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map::patch::Patch;
+use ringfort_proto::kv::object::apply::{self, Outcome};
+use ringfort_proto::kv::object::merge::merge;
+use ringfort_proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update};
+use ringfort_proto::site::exchange::{self, Floors, Parcel, Wanted};
+use ringfort_proto::site::first_link::Contents;
+use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};
+
+const MEMORY: Memory = Memory { now_ms: 0, just_begun: false };
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    number: u64,
+    pub name: Name,
+}
+
+struct Machine {
+    actor: Actor,
+    counters: BTreeMap<PartitionId, u64>,
+    objects: BTreeMap<IndexKey, Object>,
+}
+
+pub struct Site {
+    state: State,
+    machines: [Machine; 2],
+    floors: BTreeMap<PartitionId, Floor>,
+    purged: BTreeMap<PartitionId, Stamp>,
+    pub log: Vec<Entry>,
+    entries: u64,
+    /// The first copy of a link is not in the log yet.
+    is_copying: bool,
+    /// The operations that the model credits this site with.
+    pub known: BTreeMap<Name, Known>,
+    /// Keys that were purged without a link.
+    forgotten: BTreeSet<Name>,
+}
+
+pub fn kind_of(bucket: &str) -> Kind {
+    BUCKETS.iter().find(|(name, _)| *name == bucket).expect("a bucket of the world").1
+}
+
+pub fn is_named(wanted: &Wanted, (bucket, key): Name) -> bool {
+    wanted.bucket == bucket && *wanted.key.0 == *key.as_bytes()
+}
+
+fn blob(text: &str) -> Blob {
+    Blob(text.as_bytes().to_vec().into())
+}
+
+fn create(bucket: &str) -> Command {
+    Command::PutBucket {
+        name: bucket.to_owned(),
+        definition: Definition { kind: kind_of(bucket), ..Definition::default() },
+    }
+}
+
+impl Site {
+    pub fn new(cluster: u128, rng: &mut Rng) -> Self {
+        let mut state = State::default();
+        let birth = Birth { cluster: ClusterId(cluster), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
+        let level = Command::RaiseLevel(Level::NEWEST.format().expect("a level above the base"));
+        for command in [Command::Begin(birth), level].into_iter().chain(BUCKETS.map(|(bucket, _)| create(bucket))) {
+            state.apply(command).expect("a new site");
+        }
+        let machines = [1, 2].map(|node| Machine {
+            actor: Actor { node: NodeId(node), incarnation: Incarnation(rng.next()) },
+            counters: BTreeMap::new(),
+            objects: BTreeMap::new(),
+        });
+        Self {
+            state,
+            machines,
+            floors: BTreeMap::new(),
+            purged: BTreeMap::new(),
+            log: Vec::new(),
+            entries: 0,
+            is_copying: false,
+            known: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
+        }
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.state.birth.as_ref().expect("a site has begun").cluster
+    }
+
+    fn place(&self, (bucket, key): Name) -> IndexKey {
+        IndexKey::new(self.state.buckets[bucket].id, &Key::new(key.into()).expect("a short key"))
+    }
+
+    /// What a quorum read gives.
+    fn read(&self, name: Name) -> Option<Object> {
+        let place = self.place(name);
+        let copies = self.machines.iter().filter_map(|machine| machine.objects.get(&place).cloned());
+        copies.reduce(|one, other| merge(&one, &other, kind_of(name.0)))
+    }
+
+    /// The sorted values and the ETag on each machine.
+    pub fn copies(&self, name: Name, now_ms: u64) -> [(Vec<String>, String); 2] {
+        self.machines.each_ref().map(|machine| {
+            let object = machine.objects.get(&self.place(name)).cloned().unwrap_or_default();
+            let bodies = object.siblings.iter().filter_map(|sibling| sibling.live(now_ms));
+            let mut values: Vec<_> = bodies.map(|(_, body)| String::from_utf8_lossy(&body.0).into_owned()).collect();
+            values.sort();
+            (values, object.etag(now_ms))
+        })
+    }
+
+    /// A link brings back a key that this site has deleted and purged. A write before the copy has arrived replaces those old
+    /// values that its own machine wrote, and leaves the others. Both are right, so the model has no answer for it.
+    pub fn takes_writes(&self, name: Name) -> bool {
+        self.state.site_link().is_none() || !self.forgotten.contains(&name)
+    }
+
+    pub fn write(&mut self, name: Name, change: Change, value: usize, now_ms: u64, rng: &mut Rng) {
+        let kind = kind_of(name.0);
+        let put = |text: String| Action::Put { content_type: String::new(), body: blob(&text), ttl_ms: None };
+        let action = match change {
+            Change::Put if kind == Kind::Map => put(format!("{{\"n\":{value}}}")),
+            Change::Put | Change::PutBeside => put(value.to_string()),
+            Change::Add => Action::Patch(
+                Patch::of_operations(format!("{{\"n\":{{\"add\":{value}}}}}").as_bytes()).expect("an add"),
+            ),
+            Change::Delete => Action::Delete,
+        };
+        let basis = if change == Change::PutBeside { Basis::Read(Some(Context::new())) } else { Basis::Current };
+        let op = OpId(value as u128);
+        let update = Update { kind, action, basis, condition: Condition::None, op, keyed: false, op_until_ms: None };
+        let place = self.place(name);
+        let old = self.read(name);
+        let above = self.purged.get(&place.partition()).copied();
+        let coordinator = &mut self.machines[rng.below(2) as usize];
+        let counter = *coordinator.counters.entry(place.partition()).and_modify(|it| *it += 1).or_insert(1);
+        let actor = coordinator.actor.in_bucket(place.bucket());
+        let version = NewVersion { actor, counter, now_ms, behind_ms: 0, above, memory: MEMORY };
+        let Outcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version) else {
+            panic!("a write without a condition is refused")
+        };
+        coordinator.objects.insert(place, object.clone());
+        self.store(name, &object);
+        self.add_entry(name);
+    }
+
+    fn store(&mut self, name: Name, object: &Object) {
+        let place = self.place(name);
+        for machine in &mut self.machines {
+            let held = machine.objects.entry(place.clone()).or_insert_with(|| object.clone());
+            *held = merge(held, object, kind_of(name.0));
+        }
+    }
+
+    fn add_entry(&mut self, name: Name) {
+        if self.state.site_link().is_some() {
+            self.entries += 1;
+            self.log.push(Entry { number: self.entries, name });
+        }
+    }
+
+    /// Logs all keys, deleted ones too, if the link is new.
+    pub fn copy(&mut self) {
+        if std::mem::take(&mut self.is_copying) {
+            for name in BUCKETS.iter().flat_map(|(bucket, _)| KEYS.map(|key| (*bucket, key))) {
+                if self.read(name).is_some() {
+                    self.add_entry(name);
+                }
+            }
+        }
+    }
+
+    pub fn pack(&self, entries: &[Entry]) -> Parcel {
+        let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
+        let wanted = |name: Name| Wanted { bucket: name.0.to_owned(), key: blob(name.1), dots: Vec::new() };
+        Parcel {
+            objects: names.into_iter().filter_map(|name| Some((wanted(name), self.read(name)?))).collect(),
+            steady_ms: 0,
+        }
+    }
+
+    pub fn floor(&self, partition: PartitionId) -> Floor {
+        self.floors.get(&partition).copied().unwrap_or_default()
+    }
+
+    /// False if the object was read before a purge here.
+    pub fn merge(&mut self, name: Name, object: &Object, floors: &Floors) -> bool {
+        let partition = self.place(name).partition();
+        let is_held = self.read(name).is_some();
+        let is_fresh = floors.of(partition, 0).is_some_and(|floor| !self.floor(partition).refuses(floor, is_held));
+        if is_fresh {
+            self.store(name, object);
+            self.forgotten.remove(&name);
+        }
+        is_fresh
+    }
+
+    pub fn purge(&mut self, name: Name, now_ms: u64) -> bool {
+        let place = self.place(name);
+        let is_linked = self.state.site_link().is_some();
+        let is_unsent = self.is_copying || self.log.iter().any(|entry| entry.name == name);
+        let may_go = |object: &Object| {
+            let is_kept = is_linked && exchange::tombstone_kept_ms(object, now_ms) > 0;
+            purge::may_go(object, MEMORY, Time::right(now_ms)) && !is_unsent && !is_kept
+        };
+        let Some((stamp, _)) = self.read(name).filter(may_go).and_then(|tombstone| tombstone.top()) else {
+            return false;
+        };
+        let floor = self.floors.entry(place.partition()).or_default();
+        floor.raise(floor.get() + 1);
+        self.purged.entry(place.partition()).and_modify(|highest| *highest = stamp.max(*highest)).or_insert(stamp);
+        self.machines.iter_mut().for_each(|machine| drop(machine.objects.remove(&place)));
+        self.forgotten.extend((!is_linked).then_some(name));
+        true
+    }
+
+    pub fn has_forgotten(&self, bucket: &str) -> bool {
+        self.forgotten.iter().any(|name| name.0 == bucket)
+    }
+
+    pub fn restart(&mut self, rng: &mut Rng) {
+        let machine = &mut self.machines[rng.below(2) as usize];
+        machine.actor.incarnation = Incarnation(rng.next());
+        machine.counters.clear();
+    }
+
+    pub fn contents(&self, bucket: &'static str, now_ms: u64) -> Contents {
+        let mut contents = Contents::default();
+        let mut objects = KEYS.into_iter().filter_map(|key| self.read((bucket, key)));
+        let _has_read_all = objects.all(|object| contents.note(kind_of(bucket), &object, now_ms));
+        contents
+    }
+
+    /// False if the link refuses it.
+    pub fn recreate(&mut self, bucket: &'static str) -> bool {
+        if self.state.apply(Command::RemoveBucket { name: bucket.to_owned() }).is_err() {
+            return false;
+        }
+        self.state.apply(create(bucket)).expect("a new bucket");
+        self.known.retain(|name, _| name.0 != bucket);
+        self.forgotten.retain(|name| name.0 != bucket);
+        true
+    }
+
+    pub fn link(&mut self, other: ClusterId, now_ms: u64) {
+        for (bucket, _) in BUCKETS {
+            if self.contents(bucket, now_ms).values {
+                // The other site has nothing of what was purged here.
+                self.forgotten.retain(|name| name.0 != bucket);
+            } else {
+                // Its operator sees an empty bucket, and expects a copy of the other one.
+                self.known.retain(|name, _| name.0 != bucket);
+            }
+        }
+        let buckets = BUCKETS.map(|(bucket, _)| bucket.to_owned()).into();
+        let terms = Terms { buckets, direction: Direction::Both, behind_ms: 1000 };
+        let link = Box::new(Link { other, terms, role: Role::Answers([0; 32]), since_ms: now_ms });
+        let command = SiteCommand::Link { link, theirs: BTreeMap::new(), invite: None, is_new_there: true };
+        self.state.apply(Command::Site(command)).expect("a link");
+        self.is_copying = true;
+    }
+
+    /// Waiting changes are given up.
+    pub fn unlink(&mut self) {
+        self.state.apply(Command::Site(SiteCommand::Remove)).expect("a link to remove");
+        self.log.clear();
+        self.is_copying = false;
+    }
+}
