@@ -104,6 +104,9 @@ fn every_mutant_is_caught() {
         | Mutant::ForgetARemovedTotal
         | Mutant::ForwardTwice
         | Mutant::IgnoreABound
+        | Mutant::OneActorForAllBuckets
+        | Mutant::LinkIgnoresDeletes
+        | Mutant::PurgeARemovedCounter
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| !RARE.contains(mutant)) {

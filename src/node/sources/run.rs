@@ -30,7 +30,7 @@ use ringfort_proto::tasks::scheduler::Lease;
 const DETAIL_BYTES_MAX: usize = 500;
 
 pub(super) struct Failure {
-    trouble: Trouble,
+    pub(super) trouble: Trouble,
     /// May quote the file.
     pub(super) detail: String,
     /// How long the server wants no further request.
