@@ -6,7 +6,7 @@ use crate::control::members::{Admission, Change};
 use crate::control::update::{Progress, ReleaseFile, UpdateCommand};
 use crate::control::{Applied, Command, Refused, State};
 use ringfort_base::codec;
-use ringfort_base::id::NodeId;
+use ringfort_base::id::{BucketId, NodeId};
 
 fn raise(state: &mut State) -> Result<Applied, Refused> {
     state.apply(Command::RaiseLevel(Level::ONE.format().unwrap()))
@@ -99,6 +99,20 @@ fn the_level_has_these_bytes() {
     let stored =
         [codec::hex(&Command::RaiseLevel(format).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
     assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn level_two_has_these_bytes() {
+    let mut state = State::default();
+    state.sections.restored_ms = 300;
+    state.sections.first_bucket_of_level_two = Some(BucketId(7));
+    state.sections.site.without_ttl.insert("m".to_owned());
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let commands = [Command::RaiseFloors { at_ms: 300 }, Command::StartCacheDrops].map(|it| codec::hex(&it.to_bytes()));
+    let (of_commands, of_sections) = include_str!("golden_level_2.hex").trim().rsplit_once('\n').unwrap();
+    assert_eq!(commands.join("\n"), of_commands);
+    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
