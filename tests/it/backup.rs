@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::support::{Node, Reply, call, client, eventually, ringfort_in};
 
+mod merged;
 mod restore;
 mod schedule;
 
@@ -115,7 +116,7 @@ async fn a_file_that_is_no_whole_backup_changes_nothing() {
         (good[..good.len() - 30].to_vec(), "ends too early"),
         (flipped, "damaged"),
         (packed(&without_a_line), "checksum"),
-        (packed(&text.replacen("\"format\":2", "\"format\":3", 1)), "update this cluster first"),
+        (packed(&text.replacen("\"format\":3", "\"format\":4", 1)), "update this cluster first"),
         (packed("hello\n"), "no backup of ringfort"),
         (b"id,name\n1,one\n".to_vec(), "no backup of ringfort"),
         (Vec::new(), "no backup of ringfort"),
