@@ -14,9 +14,11 @@ use crate::site::line::{Line, State};
 use crate::support::{Node, PATIENCE, Reply, call, eventually};
 use crate::tasks::{ask, get, three_vote};
 
+mod again;
 mod line;
 mod linking;
 mod maps;
+mod stalls;
 
 /// A bucket of each kind.
 const BUCKETS: [&str; 2] = ["lww", "siblings"];
@@ -40,6 +42,20 @@ async fn link(site: &Client, line: &str, merge: bool) -> Reply {
 
 async fn create(site: &Client, bucket: &str, kind: &str) {
     assert_eq!(ask(site, "PUT", &format!("buckets/{bucket}"), json!({ "kind": kind })).await.status, 201);
+}
+
+/// The office invites, and the plant calls.
+async fn link_buckets(office: &Client, plant: &Client, buckets: &[&str], merge: bool) -> Reply {
+    link(plant, &invite(office, json!({ "buckets": buckets })).await, merge).await
+}
+
+async fn arrives(site: &Client, key: &str, value: &Value) {
+    let path = format!("kv/{key}");
+    let has_it = async || {
+        let read = ask(site, "GET", &path, Value::Null).await;
+        (read.status == 200 && read.json() == *value).then_some(())
+    };
+    eventually(&format!("{key} is {value}"), has_it).await;
 }
 
 /// Null deletes the key.

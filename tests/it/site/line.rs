@@ -1,8 +1,8 @@
-//! A long line on loopback: it forwards TCP with a delay, and can be cut.
+//! A long line on loopback: it forwards TCP with a delay, and can be cut or narrowed.
 
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Take};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -10,10 +10,13 @@ use tokio::time::{Instant, sleep_until};
 
 /// One way. A round trip takes 100 ms.
 const DELAY: Duration = Duration::from_millis(50);
+const NARROW_BYTES: u64 = 100_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Up,
+    /// New connections break after [`NARROW_BYTES`] in one direction. So a large call fails as on a slow line, but at once.
+    Narrow,
     Cut,
 }
 
@@ -49,15 +52,16 @@ async fn carry(near: TcpStream, address: String, mut state: watch::Receiver<Stat
     let Ok(far) = TcpStream::connect(address).await else { return };
     let _both = (near.set_nodelay(true), far.set_nodelay(true));
     let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+    let bytes_max = if *state.borrow() == State::Narrow { NARROW_BYTES } else { u64::MAX };
     tokio::select! {
         biased;
         _ = state.wait_for(|state| *state == State::Cut) => {}
-        () = delay(near_in, far_out) => {}
-        () = delay(far_in, near_out) => {}
+        () = delay(near_in.take(bytes_max), far_out) => {}
+        () = delay(far_in.take(bytes_max), near_out) => {}
     }
 }
 
-async fn delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+async fn delay(mut from: Take<OwnedReadHalf>, mut to: OwnedWriteHalf) {
     let (queue, mut queued) = mpsc::channel::<(Instant, Vec<u8>)>(1024);
     let read = async move {
         let mut piece = vec![0; 64 * 1024];

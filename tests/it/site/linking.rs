@@ -13,11 +13,11 @@ use crate::support::{self, Node, Reply, call, eventually};
 use crate::tasks::{ask, get};
 
 #[track_caller]
-fn assert_refused(reply: &Reply, status: u16, why: &str) {
+pub fn assert_refused(reply: &Reply, status: u16, why: &str) {
     assert!(reply.status == status && reply.text().contains(why), "{why}: {reply:?}");
 }
 
-async fn start<const N: usize>(dir: &tempfile::TempDir, names: [&str; N]) -> [Node; N] {
+pub async fn start<const N: usize>(dir: &tempfile::TempDir, names: [&str; N]) -> [Node; N] {
     let mut nodes = names.map(|name| Node::spawn(&dir.path().join(name), &[], &[]));
     for node in &mut nodes {
         node.get_ready().await;
