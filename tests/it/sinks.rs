@@ -14,6 +14,7 @@ mod long;
 mod pull;
 mod push;
 pub mod receiver;
+mod stalls;
 
 /// A lone node with the bucket `orders`, and a receiver beside it.
 struct Shop {
@@ -164,6 +165,8 @@ async fn data_and_secrets_reach_only_who_may_see_them() {
     for (method, path, body, expected) in [
         ("GET", "/balance", Value::Null, [403, 403, 200, 200, 200]),
         ("GET", "/parked", Value::Null, [403, 403, 403, 200, 403]),
+        ("GET", "/waiting", Value::Null, [403, 403, 403, 200, 403]),
+        ("POST", "/park", json!({ "ids": [] }), [403, 403, 403, 403, 200]),
         ("POST", "/next", Value::Null, [403, 403, 403, 200, 403]),
         ("POST", "/parked/drop", json!({ "all": true }), [403; 5]),
         ("POST", "/resend", json!({ "from": "2020-01-01" }), [403; 5]),

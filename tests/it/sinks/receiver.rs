@@ -13,12 +13,14 @@ use serde_json::Value;
 
 use crate::support::eventually;
 
-/// The status and body of the answer to these events.
+/// The status and body of the answer to these events. A text is sent as it is.
 type Rule = Box<dyn Fn(&[Value]) -> (u16, Value) + Send>;
 
 #[derive(Default)]
 struct State {
     rule: Option<Rule>,
+    /// Of answers that are no success.
+    retry_after_s: Option<u64>,
     requests: Vec<(HeaderMap, Bytes)>,
     taken: BTreeMap<String, Value>,
 }
@@ -53,6 +55,10 @@ impl Receiver {
         self.answer_by(move |_| (status, Value::Null));
     }
 
+    pub fn ask_for_pauses_of(&self, seconds: u64) {
+        self.state.lock().retry_after_s = Some(seconds);
+    }
+
     pub fn requests(&self) -> Vec<(HeaderMap, Bytes)> {
         self.state.lock().requests.clone()
     }
@@ -85,8 +91,16 @@ async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> hyper::
         state.taken.insert(event["id"].as_str().unwrap().to_owned(), event);
     }
     state.requests.push((head.headers, body));
-    let text = if answer.is_null() { String::new() } else { answer.to_string() };
-    Ok(Response::builder().status(status).header("content-type", "application/json").body(Full::from(text)).unwrap())
+    let text = match answer {
+        Value::Null => String::new(),
+        Value::String(text) => text,
+        other => other.to_string(),
+    };
+    let mut response = Response::builder().status(status).header("content-type", "application/json");
+    if let Some(seconds) = state.retry_after_s.filter(|_| status >= 300) {
+        response = response.header("retry-after", seconds);
+    }
+    Ok(response.body(Full::from(text)).unwrap())
 }
 
 /// What a receiver's table holds after these events: each key's value of the highest version.
