@@ -1,14 +1,26 @@
-//! Updates from the real release 0.2.0. `tests/run --upgrade` builds it, and names it in `RINGFORT_OLD`.
+//! Updates from a real earlier release. `tests/run --upgrade` builds each, and names it in `RINGFORT_OLD` and
+//! `RINGFORT_OLD_RELEASE`.
 
 use crate::support::{Node, eventually};
 use crate::update::cluster::{crash_loop, level_waits_for_finish};
 use crate::update::ends;
 use crate::update::site::{Fault, Site};
 
-const OLD: &str = "0.2.0";
+mod every_feature;
+
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// Starts the old program in the place of this one.
 const AS_OLD: [&str; 3] = ["sh", "-c", r#"exec "$RINGFORT_OLD" "$@""#];
+
+fn old() -> String {
+    std::env::var("RINGFORT_OLD_RELEASE").unwrap()
+}
+
+async fn finish_and_raise(site: &Site) {
+    assert_eq!(site.order("raise").await.problem(), (409, "update_not_finished".to_owned()));
+    assert_eq!(site.order("finish").await.json()["level"], 1);
+    eventually("the level", async || (site.order("raise").await.json()["level"] == 2).then_some(())).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
@@ -16,23 +28,27 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     let writers = site.write();
     site.update(OWN).await;
     assert_eq!(site.order("rollback").await.status, 200);
-    site.until_they_run(&[0, 1, 2], OLD).await;
+    site.until_they_run(&[0, 1, 2], &old()).await;
     ends(&site.nodes[0], &["finished"]).await;
     for at in 0..3 {
         let examined = site.ask(at, "/v1/doctor").await.unwrap();
         assert!(examined["checks"].is_array() && !examined.to_string().contains(r#""verdict":"fail""#), "{examined}");
     }
     site.update(OWN).await;
-    level_waits_for_finish(&site).await;
+    if old() == "0.2.0" {
+        level_waits_for_finish(&site).await;
+    } else {
+        finish_and_raise(&site).await;
+    }
     assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
 
     let mut joiner = site.spawn(3, &["--join".to_owned(), site.invite().await]);
-    assert!(!joiner.wait().success() && joiner.log().contains("needs release 0.3.0"), "{}", joiner.log());
+    assert!(!joiner.wait().success() && joiner.log().contains("needs release 0.4.0"), "{}", joiner.log());
     // Without its slots the machine starts the program that was installed.
     site.nodes[2].stop();
     std::fs::remove_file(site.nodes[2].data.join("slots/state.json")).unwrap();
     let mut old = site.spawn(2, &[]);
-    assert!(!old.wait().success() && old.log().contains("is intact and needs no backup: install release 0.3.0"));
+    assert!(!old.wait().success() && old.log().contains("install release 0.4.0"), "{}", old.log());
     Node::start_saying(
         &old.data,
         &[],
@@ -46,7 +62,7 @@ async fn a_worker_that_keeps_crashing_goes_back_under_the_old_launcher() {
     for machines in [&[1][..], &[0, 1, 2]] {
         let site = Site::start(&AS_OLD).await;
         site.update(OWN).await;
-        crash_loop(&site, (OWN, OLD), machines, Fault::Worker).await;
+        crash_loop(&site, (OWN, &old()), machines, Fault::Worker).await;
     }
 }
 
@@ -60,7 +76,7 @@ async fn a_cluster_that_is_upgraded_by_hand_reaches_the_level() {
         site.nodes[at].stop();
         site.nodes[at] = site.spawn(at, &[]);
         site.until_they_run(&[at], OWN).await;
-        assert!(at == 2 || site.order("raise").await.text().contains("still runs 0.2.0"));
+        assert!(at == 2 || site.order("raise").await.text().contains(&format!("still runs {}", old())));
     }
     eventually("the level", async || (site.order("raise").await.status == 200).then_some(())).await;
     site.none_is_lost(writers).await;
