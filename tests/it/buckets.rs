@@ -377,3 +377,24 @@ async fn what_the_node_says_of_itself_is_so() {
         assert!(!status[field].is_null(), "{field}");
     }
 }
+
+#[tokio::test]
+async fn a_bucket_that_is_created_again_repeats_no_etag() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let owner = node.owner();
+    for kind in ["lww", "siblings", "map", "strong"] {
+        let mut contents = std::collections::BTreeMap::new();
+        for round in 0..3 {
+            let definition = json!({ "kind": kind }).to_string();
+            assert_eq!(call(&owner, "PUT", "/v1/buckets/b", &[], definition).await.status, 201);
+            for key in 0..40 {
+                let path = format!("/v1/kv/b/{key}");
+                assert_eq!(call(&owner, "PUT", &path, &[], json!({ "round": round }).to_string()).await.status, 200);
+                let etag = call(&owner, "GET", &path, &[], "").await.header("etag").map(str::to_owned);
+                assert_eq!(contents.insert((key, etag.unwrap()), round), None, "{kind}: key {key} in round {round}");
+            }
+            assert_eq!(call(&owner, "DELETE", "/v1/buckets/b", &[], "").await.status, 204);
+        }
+    }
+}

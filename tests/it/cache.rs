@@ -158,3 +158,20 @@ async fn a_bucket_that_cannot_keep_a_result_gives_no_ticket() {
         assert_eq!(get(&node.owner(), &format!("/v1/cache/{kind}/x")).await.problem(), (422, "unsuitable".to_owned()));
     }
 }
+
+#[tokio::test]
+async fn a_drop_ends_the_tickets_that_were_given_before_it() {
+    const PAGE: &str = "/v1/cache/pages/prices";
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let client = node.owner();
+    assert_eq!(call(&client, "PUT", "/v1/buckets/pages", &[], "{}").await.status, 201);
+    let early = get(&client, PAGE).await;
+    assert_eq!(call(&client, "DELETE", PAGE, &[], "").await.status, 204);
+    let late = get(&client, PAGE).await;
+    let refused = (409, "sources_changed".to_owned());
+    assert_eq!(with_ticket(&client, "PUT", PAGE, &early, "old").await.problem(), refused);
+    assert_eq!(with_ticket(&client, "PUT", PAGE, &late, "new").await.status, 200);
+    assert_eq!(with_ticket(&client, "PUT", PAGE, &early, "old").await.problem(), refused);
+    assert_eq!(get(&client, PAGE).await.text(), "new");
+}

@@ -213,7 +213,7 @@ async fn a_mirror_holds_a_broken_file_back_until_it_is_approved() {
 }
 
 /// Answers every request with these bytes, and hangs up.
-async fn server_that_says(response: String) -> String {
+pub async fn server_that_says(response: String) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/rows", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -484,4 +484,31 @@ async fn timed_ten_times_the_rows_cost_the_same_per_row() {
         format!("{large:.1?} µs against {small:.1?}"),
     );
     assert!(large_mib <= small_mib + 64, "{large_mib} MiB against {small_mib}");
+}
+
+#[tokio::test]
+async fn each_run_renews_the_ttl_of_its_rows() {
+    let site = Site::start().await;
+    assert_eq!(ask(&site.client, "PUT", "buckets/s", json!({ "ttl": "1h" })).await.status, 201);
+    site.nginx.serve("s.csv", rows(0..1));
+    create(&site.client, "s", &site.nginx.url("s.csv"), json!({ "mode": "add" })).await;
+    let expires = async || get(&site.client, "buckets/s/export").await["expires"].as_str().map(str::to_owned);
+    let first = expires().await.unwrap();
+    let is_renewed = async || {
+        assert_eq!(counts(&order(&site.client, "s", "run", Value::Null).await)[..3], [0, 0, 0]);
+        expires().await.filter(|later| *later > first)
+    };
+    eventually("a later expiry", is_renewed).await;
+}
+
+#[tokio::test]
+async fn a_source_heeds_retry_after() {
+    let site = Site::start().await;
+    let url = server_that_says("HTTP/1.1 429 X\r\nretry-after: 4\r\ncontent-length: 0\r\n\r\n".to_owned()).await;
+    let began = std::time::Instant::now();
+    define(&site.client, "s", &url, Value::Null).await;
+    // The next try begins only when this one has ended.
+    let failed = async || Some(get(&site.client, "sources/s").await).filter(|it| it["failure"].is_string());
+    assert_fails(&eventually("the end of the try", failed).await, "429");
+    assert!(began.elapsed().as_secs() >= 4, "{:?}", began.elapsed());
 }

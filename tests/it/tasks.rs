@@ -180,6 +180,20 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
 }
 
 #[tokio::test]
+async fn the_next_try_waits_for_retry_after() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("d")).await;
+    let program = Program::listen().await;
+    define(&node.owner(), "job", json!({ "every": RARELY, "call": program.url(), "tries": 2 })).await;
+    order(&node.owner(), "job", "run").await;
+    let mut first = program.called().await;
+    let began = Instant::now();
+    first.stream.write_all(b"HTTP/1.1 503 X\r\nretry-after: 6\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+    assert_eq!(program.called().await.header("Ringfort-Try"), "2");
+    assert!(began.elapsed() >= Duration::from_secs(6), "{:?}", began.elapsed());
+}
+
+#[tokio::test]
 async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
     let cluster = Cluster::start(3).await;
     let (client, closed) = (cluster.client(0), tokio::net::TcpSocket::new_v4().unwrap());

@@ -1,11 +1,13 @@
-//! The register on three nodes: races for an id, a holder that falls silent, and a minority.
+//! The register on three nodes: races for an id, a holder that falls silent, a minority, and a change of n.
 
 use futures_util::future::join_all;
-use serde_json::Value;
+use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::{Gate, Held, ask, create, get, is_refused};
 use crate::cluster::Cluster;
 use crate::support::eventually;
+use crate::tasks;
 
 async fn races_have_one_winner(cluster: &Cluster) {
     let clients = [0, 1, 2].map(|node| cluster.client(node));
@@ -61,4 +63,23 @@ async fn one_rival_wins_a_race_and_a_holder_that_is_cut_off_loses_its_ids() {
 
     assert_eq!(idle.beat().await.status, 200, "nobody asked for its id");
     unchallenged.save(&second, "1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_states_follow_a_change_of_n() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client(0);
+    tasks::three_vote(&client).await;
+    cluster.bucket("devices", json!({ "kind": "register", "n": 1 })).await;
+    assert_eq!(tasks::ask(&client, "PUT", "buckets/devices", json!({ "n": 3 })).await.status, 200);
+    let survives = async || tasks::get(&client, "status").await["survives"]["machines"] == 1;
+    eventually("three copies", async || survives().await.then_some(())).await;
+    let gate = Gate::begin(&client, "gate", 3600).await;
+    let held = join_all((0..12).map(async |id| gate.hold(&format!("d{id}")).await)).await;
+    cluster.signal(2, Signal::KILL);
+    for held in held {
+        let late = Held { fence: held.fence + 1, ..held };
+        let answer = async || Some(late.send(&client, "1").await).filter(|it| it.status < 500);
+        assert!(is_refused(&eventually("a definite answer", answer).await, 409, "fenced")["kept"].is_string());
+    }
 }

@@ -53,3 +53,18 @@ async fn keys_rise_although_the_clock_steps_back_and_a_retry_appends_once() {
     assert_eq!(call(&writer, "POST", &format!("{TOPIC}{}", "x".repeat(1000)), &[], "").await.status, 400);
     assert_eq!(done(&writer, "GET", TOPIC, "").await["keys"].as_array().unwrap().len(), 5);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_follow_the_time_again_when_a_wrong_clock_is_corrected() {
+    let cluster = Cluster::start(1).await;
+    cluster.bucket("b", json!({ "kind": "lww" })).await;
+    let writer = cluster.client(0);
+    let is_ahead = async || {
+        let key = done(&writer, "POST", TOPIC, 1).await["key"].as_str().unwrap().replace(['-', '/'], "");
+        u64::from_str_radix(&key["room7".len()..][..12], 16).unwrap() > time::wall_ms() + 60_000
+    };
+    cluster.cut("clock=31536000@1");
+    eventually("a key under the wrong clock", async || is_ahead().await.then_some(())).await;
+    cluster.cut("");
+    eventually("a key of the present", async || (!is_ahead().await).then_some(())).await;
+}
