@@ -60,6 +60,8 @@ struct World<'c> {
     in_flight: Vec<(usize, Message)>,
     /// For the messages to each site. A line may fail in one direction only.
     is_cut: [bool; 2],
+    /// A bucket that each site cannot read now. Its changes wait, and those of other buckets pass them.
+    unreadable: [Option<&'static str>; 2],
     is_linked: bool,
     /// The receiver's floors, as each sender last heard them.
     floors: [Option<Floors>; 2],
@@ -81,6 +83,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>, counts: &mut Counts) -> Result<(),
         history: History::default(),
         in_flight: Vec::new(),
         is_cut: [false; 2],
+        unreadable: [None; 2],
         is_linked: false,
         floors: [None, None],
         paces: [Pace::CAUTIOUS; 2],
@@ -102,7 +105,8 @@ impl World<'_> {
             250..420 => self.send(at),
             420..750 => return self.arrive(),
             750..780 => self.ask_for_floors(at),
-            780..920 => self.purge(at, name),
+            780..910 => KEYS.into_iter().for_each(|key| self.purge(at, (name.0, key))),
+            910..920 => self.unreadable[at] = self.unreadable[at].xor(Some(name.0)),
             920..950 => self.cut_or_heal(at),
             950..953 => self.sites[at].restart(&mut self.rng),
             953..960 => self.unlink(),
@@ -171,7 +175,8 @@ impl World<'_> {
         let site = &mut self.sites[from];
         site.copy();
         let skipped = if self.rng.chance(300_000) { self.rng.below(site.log.len() as u64) as usize } else { 0 };
-        let entries: Vec<Entry> = site.log.iter().skip(skipped).take(self.paces[from].entries_max()).cloned().collect();
+        let readable = site.log.iter().skip(skipped).filter(|entry| self.unreadable[from] != Some(entry.name.0));
+        let entries: Vec<Entry> = readable.take(self.paces[from].entries_max()).cloned().collect();
         let names: BTreeSet<Name> = entries.iter().map(|entry| entry.name).collect();
         let known = names.iter().map(|name| (*name, site.known.get(name).cloned().unwrap_or_default())).collect();
         let bytes = Frame { cluster: site.cluster(), level: exchange::LEVEL, body: site.pack(&entries) }.encode();
@@ -289,6 +294,7 @@ impl World<'_> {
     fn settle(&mut self) -> Result<(), String> {
         self.link();
         self.is_cut = [false; 2];
+        self.unreadable = [None; 2];
         for _ in 0..1000 {
             for from in 0..2 {
                 self.ask_for_floors(from);
