@@ -281,9 +281,16 @@ async fn the_examples_of_the_manual_run() {
         printed += &ended.out;
         settled(&shop.client, "erp").await;
     }
-    for expected in ["whsec_", "ringfort.put 4712 8", "DELIVERED", "1 event to send again", "2 events to send again"] {
+    for expected in [
+        "whsec_",
+        "ringfort.put 4712 8",
+        "DELIVERED",
+        "1 event to send again",
+        "2 events to send again",
+        "1 event parked",
+    ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
     assert_eq!(receiver::table(&pull::files(&shop.dir.path().join("events")))["4711"], json!({ "item": 7 }));
-    assert_eq!(shop.receiver.has(4).await.len(), 4);
+    assert_eq!(shop.receiver.has(5).await.len(), 5);
 }

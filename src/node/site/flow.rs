@@ -188,6 +188,11 @@ impl<'s> Flow<'s> {
         let began = time::mono();
         let reply = self.line.call(call).await;
         match &reply {
+            // The lost answer had the batch, which is now leased. That the next try found nothing says nothing of the size.
+            Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
+                self.done = None;
+                self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0);
+            }
             Ok(Reply::Parcel { batch, parcel, rest }) => {
                 self.done = None;
                 // Several entries may name one key, so a batch counts as full whenever there is one.

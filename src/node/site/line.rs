@@ -37,6 +37,8 @@ pub(super) struct Line<'s> {
     /// The status with which the last call was refused, and the pause that it asked for.
     pub(super) refused: Option<StatusCode>,
     pub(super) retry_after: Duration,
+    /// Whether a try of the last call got no answer, although a later one may have passed.
+    pub(super) lost_an_answer: bool,
 }
 
 /// `HOST:PORT` of an address, as `may_call` lists it.
@@ -79,7 +81,16 @@ fn refusal(status: StatusCode, answer: &[u8]) -> String {
 
 impl<'s> Line<'s> {
     pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
-        Self { site, other, dial: dial.clone(), next: 0, session: None, refused: None, retry_after: Duration::ZERO }
+        Self {
+            site,
+            other,
+            dial: dial.clone(),
+            next: 0,
+            session: None,
+            refused: None,
+            retry_after: Duration::ZERO,
+            lost_an_answer: false,
+        }
     }
 
     /// Whether the last call may have failed for its size: it got no answer, or one that proxies give to large and slow calls.
@@ -104,6 +115,7 @@ impl<'s> Line<'s> {
         let (mut refused, mut unreached) = (None, None);
         self.refused = None;
         self.retry_after = Duration::ZERO;
+        self.lost_an_answer = false;
         // One try more, because a connection that has rested may be closed without this side knowing.
         for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
             match self.post(body.clone(), patience).await {
@@ -157,7 +169,8 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
             let Ok(endpoint) = endpoint else { return Ok(None) };
             Self::open(&self.dial, endpoint).await?
         };
-        let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await?;
+        let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await;
+        let answer = answer.inspect_err(|_| self.lost_an_answer = true)?;
         self.session = answer.status.is_success().then_some(session);
         Ok(Some(answer))
     }

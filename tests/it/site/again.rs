@@ -104,7 +104,7 @@ async fn a_linked_map_has_no_ttl() {
     let with_ttl = json!({ "kind": "map", "ttl": "1h" });
     let add = json!({ "n": { "add": 1 } });
     assert_eq!(ask(&office, "PUT", "buckets/tries", with_ttl.clone()).await.status, 201);
-    assert_refused(&link_buckets(&office, &plant, &["tries"], false).await, 409, "TTL");
+    assert_refused(&link_buckets(&office, &plant, &["tries"], false).await, 409, "takes no ttl");
     create(&office, "visits", "map").await;
     patch(&office, "visits/ann?ttl=1h", add.clone()).await;
     assert_refused(&link_buckets(&office, &plant, &["visits"], false).await, 409, "records that expire");
@@ -112,8 +112,8 @@ async fn a_linked_map_has_no_ttl() {
     write(&office, "visits", "ann", Value::Null).await;
     assert_eq!(link_buckets(&office, &plant, &["visits"], false).await.status, 201);
     for site in [&office, &plant] {
-        assert_refused(&ask(site, "PATCH", "kv/visits/bob?ttl=1h", add.clone()).await, 422, "TTL");
-        assert_refused(&ask(site, "PUT", "buckets/visits", with_ttl.clone()).await, 409, "TTL");
+        assert_refused(&ask(site, "PATCH", "kv/visits/bob?ttl=1h", add.clone()).await, 422, "takes no ttl");
+        assert_refused(&ask(site, "PUT", "buckets/visits", with_ttl.clone()).await, 409, "takes no ttl");
     }
     reaches(&plant, "idle").await;
     unlink([&office, &plant]).await;

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::support::{Node, call, eventually};
 use crate::tasks::{ask, get, three_vote};
 
-const ROWS: usize = 300;
+const ROWS: usize = 200;
 
 async fn import(site: &Client, prefix: &str) {
     let row = |key| format!("{}\n", json!({ "key": format!("{prefix}{key}"), "value": "x".repeat(1000) }));

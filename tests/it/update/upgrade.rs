@@ -48,7 +48,9 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     site.nodes[2].stop();
     std::fs::remove_file(site.nodes[2].data.join("slots/state.json")).unwrap();
     let mut old = site.spawn(2, &[]);
-    assert!(!old.wait().success() && old.log().contains("install release 0.4.0"), "{}", old.log());
+    assert!(!old.wait().success());
+    let is_advice = |line: &str| line.contains("is intact") && line.contains("release 0.4.0");
+    assert!(old.log().lines().any(is_advice), "{}", old.log());
     Node::start_saying(
         &old.data,
         &[],
