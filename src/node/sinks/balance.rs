@@ -107,7 +107,10 @@ impl SinkService {
                             .map(|number| entry::weight(&EntryId { segment, number }.to_string()))
                             .sum::<u64>();
                         hour.delivered += delivered.count();
-                        hour.parked += progress.with(feed, Outcome::Parked).count();
+                        let parked = progress.with(feed, Outcome::Parked);
+                        let retried = progress.waiting(feed, &parked).count();
+                        hour.parked += parked.count() - retried;
+                        hour.waiting += retried;
                         hour.dropped += progress.with(feed, Outcome::Dropped).count();
                         hour.waiting +=
                             held.get(&segment).map_or(0, |held| progress.lacking(feed, Outcome::Parked, held).count());

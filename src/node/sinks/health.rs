@@ -155,7 +155,10 @@ impl SinkService {
             found.push(Finding::new(
                 Code::SinkParked,
                 me,
-                format!("The receiver of {} rejected changes, which are now parked.", called(&it.sink)),
+                format!(
+                    "Changes for {} are parked: the receiver rejected them, or an operator set them aside.",
+                    called(&it.sink)
+                ),
                 to_do,
             ));
         }

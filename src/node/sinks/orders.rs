@@ -54,12 +54,6 @@ pub enum Selection {
     All,
 }
 
-impl Order {
-    fn concerns(self) -> Outcome {
-        if self == Self::Resend { Outcome::Delivered } else { Outcome::Parked }
-    }
-}
-
 fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
     let mut all = BTreeMap::<Segment, Tally>::new();
     ids.into_iter().for_each(|id| all.entry(id.segment).or_default().add(id.number));
@@ -168,7 +162,8 @@ impl SinkService {
             let mut progress = Progress::of(stored.as_deref());
             let numbers = match order {
                 Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
-                Order::Resend | Order::Retry | Order::Drop => numbers.common(&progress.with(fed.id, order.concerns())),
+                Order::Resend => numbers.common(&progress.with(fed.id, Outcome::Delivered)),
+                Order::Retry | Order::Drop => numbers.common(&progress.parked(fed.id)),
             };
             let chosen = numbers.count();
             let mut events = chosen;

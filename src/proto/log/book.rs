@@ -359,7 +359,7 @@ impl Book {
     pub fn parked(&self, feed: SinkId, log: BucketId) -> impl Iterator<Item = (EntryId, &str)> {
         let known = self.led(log).filter_map(|(segment, held)| Some((segment, held, self.ledger.known(segment)?)));
         known.flat_map(move |(segment, held, progress)| {
-            let parked = progress.with(feed, Outcome::Parked).without(&progress.waiting(feed, held));
+            let parked = progress.parked(feed).without(&progress.waiting(feed, held));
             let with_reason =
                 move |number| (EntryId { segment, number }, progress.reason(feed, number).unwrap_or_default());
             parked.iter().collect::<Vec<_>>().into_iter().map(with_reason)
@@ -373,7 +373,7 @@ impl Book {
             let progress = self.ledger.known(segment).unwrap_or(&nothing);
             let waiting = progress.waiting(feed, held);
             count.waiting += waiting.count();
-            count.parked += progress.with(feed, Outcome::Parked).without(&waiting).count();
+            count.parked += progress.parked(feed).without(&waiting).count();
             if count.oldest.first().is_none_or(|first| first.segment.hour == segment.hour) {
                 count.oldest.extend(waiting.firsts().map(|number| EntryId { segment, number }));
             }

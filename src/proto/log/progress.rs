@@ -28,6 +28,10 @@ pub enum Outcome {
 }
 
 /// An order to send entries once more.
+///
+/// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. That is noted in a second record,
+/// under the inverted number of the order: as `answered` when it is parked, and as `asked` too when it has left that state.
+/// Release 0.3.0 finds nothing to send in such a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Again {
     asked: Tally,
@@ -92,10 +96,43 @@ impl Progress {
         self.reasons.get(&(sink, number)).or_else(of_another).map(String::as_str)
     }
 
+    fn orders(&self, sink: SinkId) -> impl Iterator<Item = (u64, &Again)> {
+        self.again.range((sink, 0)..=(sink, u64::MAX)).map(|((_, order), again)| (*order, again))
+    }
+
     pub fn record(&mut self, sink: SinkId, number: Dot, outcome: Outcome) {
+        if outcome != Outcome::Parked {
+            self.unpark_resent(sink, &Tally::from_iter([number]));
+        } else if self.outcome(sink, number) == Some(Outcome::Delivered) {
+            let is_open = |(_, again): &(u64, &Again)| again.asked.contains(number) && !again.answered.contains(number);
+            for order in self.orders(sink).filter(is_open).map(|(order, _)| order).collect::<Vec<_>>() {
+                self.again.entry((sink, !order)).or_default().answered.add(number);
+            }
+        }
         self.outcomes.entry((sink, outcome)).or_default().add(number);
         let orders = self.again.range_mut((sink, 0)..=(sink, u64::MAX)).map(|(_, again)| again);
         orders.filter(|again| again.asked.contains(number)).for_each(|again| again.answered.add(number));
+    }
+
+    fn unpark_resent(&mut self, sink: SinkId, numbers: &Tally) {
+        for (_, again) in self.again.range_mut((sink, 0)..=(sink, u64::MAX)) {
+            again.asked.merge(&numbers.common(&again.answered));
+        }
+    }
+
+    /// The delivered entries that a resend has parked.
+    fn parked_resent(&self, sink: SinkId) -> Tally {
+        let mut parked = Tally::default();
+        self.orders(sink).for_each(|(_, again)| parked.merge(&again.answered.clone().without(&again.asked)));
+        parked.without(&self.done)
+    }
+
+    /// The entries that a person may retry or drop. Those that wait for their retry are among them.
+    #[must_use]
+    pub fn parked(&self, sink: SinkId) -> Tally {
+        let mut parked = self.with(sink, Outcome::Parked);
+        parked.merge(&self.parked_resent(sink));
+        parked
     }
 
     pub fn park(&mut self, sink: SinkId, number: Dot, why: &str) {
@@ -107,6 +144,7 @@ impl Progress {
     pub fn ask_again(&mut self, sink: SinkId, order: u64, numbers: Tally) -> Tally {
         let kept = numbers.without(&self.done);
         if !kept.is_empty() {
+            self.unpark_resent(sink, &kept);
             self.again.entry((sink, order)).or_default().asked.merge(&kept);
         }
         kept
@@ -140,7 +178,7 @@ impl Progress {
     /// The same, with those that are to be sent once more.
     fn open(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
         let mut open = self.lacking(sink, least, held);
-        for (_, Again { asked, answered }) in self.again.range((sink, 0)..=(sink, u64::MAX)) {
+        for (_, Again { asked, answered }) in self.orders(sink) {
             open.merge(&asked.common(held).without(answered).without(&self.done));
         }
         open
@@ -155,7 +193,9 @@ impl Progress {
     /// Those that wait, and the parked ones.
     #[must_use]
     pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
-        self.open(sink, Outcome::Dropped, held)
+        let mut needed = self.open(sink, Outcome::Dropped, held);
+        needed.merge(&self.parked_resent(sink).common(held));
+        needed
     }
 
     #[must_use]
@@ -286,6 +326,27 @@ mod tests {
         assert!(!is_done_after_a_save(&mut ledger, &sinks) && ledger.waiting(old, segment, &held) == held);
         ledger.record(old, id, Outcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
+    }
+
+    #[test]
+    fn a_resent_entry_that_is_rejected_stays_parked_until_a_person_decides() {
+        let sink = SinkId(1);
+        let dot = Dot { actor: ACTOR, counter: 5 };
+        let held = Tally::from_iter([dot]);
+        let mut progress = Progress::default();
+        progress.record(sink, dot, Outcome::Delivered);
+        for order in [1, 2] {
+            progress.ask_again(sink, order, held.clone());
+            assert!(progress.parked(sink).is_empty() && progress.waiting(sink, &held) == held);
+            progress.park(sink, dot, "no");
+            assert!(progress.parked(sink) == held && progress.waiting(sink, &held).is_empty());
+            assert_eq!(progress.needed(sink, &held), held);
+        }
+        let earlier = progress.clone();
+        progress.record(sink, dot, Outcome::Dropped);
+        progress.merge(&earlier);
+        assert!(progress.parked(sink).is_empty() && progress.needed(sink, &held).is_empty());
+        assert_eq!(progress.with(sink, Outcome::Delivered), held);
     }
 
     #[test]

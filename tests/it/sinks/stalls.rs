@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::receiver::{Receiver, table};
-use super::{Shop, create, id, post, put, put_many, settled, totals, until};
+use super::{Shop, create, id, next, park_one, post, put, put_many, settled, totals, until};
 use crate::cluster::Cluster;
 use crate::console::Browser;
 use crate::maps::patch;
@@ -81,6 +81,34 @@ async fn an_event_that_breaks_the_receiver_holds_up_no_other_and_an_operator_par
     shop.receiver.answer_with(200);
     shop.run("sink retry erp --all", 0);
     shop.receiver.has(7).await;
+}
+
+#[tokio::test]
+async fn a_resent_event_that_is_rejected_is_parked() {
+    let shop = Shop::start().await;
+    put(&shop.client, "k", json!(1)).await;
+    shop.push(Value::Null).await;
+    let events = shop.receiver.has(1).await;
+    eventually("the balance", async || (totals(&shop.client, "erp").await[1] == 1).then_some(())).await;
+    shop.receiver.forget(|_| true);
+    shop.receiver.answer_with(400);
+    assert_eq!(post(&shop.client, "erp/resend", json!({ "ids": [id(&events[0])] })).await["events"], 1);
+    until(&shop.client, "erp", "a parked event", |sink| sink["parked"] == 1).await;
+    shop.receiver.answer_with(200);
+    let retried = async || post(&shop.client, "erp/parked/retry", json!({ "all": true })).await["events"] == 1;
+    eventually("the retry", async || retried().await.then_some(())).await;
+    shop.receiver.has(1).await;
+    assert_eq!(settled(&shop.client, "erp").await["parked"], 0);
+}
+
+#[tokio::test]
+async fn a_retried_event_waits_also_in_the_balance() {
+    let shop = Shop::start().await;
+    put(&shop.client, "k", json!(1)).await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    let parked = park_one(&shop.client, "queue").await;
+    assert_eq!(post(&shop.client, "queue/parked/retry", json!({ "ids": [parked] })).await["events"], 1);
+    assert_eq!(totals(&shop.client, "queue").await[..4], [1, 0, 1, 0]);
 }
 
 #[tokio::test]
