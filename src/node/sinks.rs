@@ -300,6 +300,7 @@ impl SinkService {
             }
             SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
             SinkRequest::Waiting { sink, after, limit } => self.waiting_here(&sink, after, limit),
+            SinkRequest::Leased { sink, lease } => self.leased_here(&sink, lease),
             SinkRequest::Withhold { sink, lease, keys } => self.withhold_here(&sink, lease, &keys),
             SinkRequest::Take { sink, limit, bytes_max, lease_ms } => {
                 self.lease_here(&sink, limit, bytes_max, lease_ms).await

@@ -11,7 +11,10 @@ use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
 use crate::access::Caller;
 use crate::cluster::view::draw;
 use crate::error::NodeError;
+use ringfort_base::id::NodeId;
 use ringfort_proto::control::Command;
+use ringfort_proto::control::Refused;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::{EntryId, Segment};
 use ringfort_proto::log::progress::{Outcome, Progress};
@@ -94,10 +97,20 @@ impl SinkService {
             Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
         };
         for (node, answer) in self.ask_all(request).await {
-            let SinkResponse::Parked(some) = answer else { return Err(not_told(node)) };
+            let SinkResponse::Parked(some) = answer else { return Err(self.not_listed(node, listing)) };
             all.extend(some);
         }
         Ok(all.into_iter().take(limit).collect())
+    }
+
+    fn not_listed(&self, node: NodeId, listing: Listing) -> NodeError {
+        match self.control.state().member(node) {
+            Some(old) if listing == Listing::Waiting && Level::of(&old.release) < Level::TWO => {
+                let why = format!("this list needs release 0.4.0, but {} still runs {}", old.name, old.release);
+                Refused::Level(why).into()
+            }
+            Some(_) | None => not_told(node),
+        }
     }
 
     /// A page of the parked or waiting events, the oldest hour first.

@@ -136,6 +136,7 @@ impl SinkService {
             EntryId::parse(&id).map(|id| (id, why)).ok_or_else(|| invalid("refused", "an `id` is not that of an event"))
         };
         let refused = refused.into_iter().map(parsed).collect::<Result<Vec<_>, _>>()?;
+        self.check_refused(name, batch, &refused).await?;
         let confirm = |(node, lease)| {
             let request = SinkRequest::Confirm { sink: name.to_owned(), lease, refused: refused.clone() };
             async move { (node, self.ask(node, request).await) }
@@ -149,6 +150,33 @@ impl SinkService {
             }
             if answer == SinkResponse::Done { Ok(()) } else { Err(not_told(node)) }
         })
+    }
+
+    /// A consumer that names a wrong id has meant another event, which must not count as delivered.
+    async fn check_refused(&self, name: &str, batch: &str, refused: &[(EntryId, String)]) -> Result<(), NodeError> {
+        if refused.is_empty() {
+            return Ok(());
+        }
+        let ask = |(node, lease)| self.ask(node, SinkRequest::Leased { sink: name.to_owned(), lease });
+        let mut leased = BTreeSet::new();
+        for answer in join_all(leases_of(batch)?.into_iter().map(ask)).await {
+            match answer {
+                SinkResponse::Parked(ids) if !ids.is_empty() => leased.extend(ids.into_iter().map(|(id, _)| id)),
+                // A repeat, a machine of release 0.3.0, or one that will fail the confirmation too.
+                _ => return Ok(()),
+            }
+        }
+        match refused.iter().find(|(id, _)| !leased.contains(id)) {
+            Some((id, _)) => Err(invalid("refused", format!("event {id} is not in this batch"))),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn leased_here(&self, name: &str, lease: u64) -> SinkResponse {
+        let book = self.book();
+        SinkResponse::Parked(
+            book.leased(name, lease).into_iter().flatten().map(|(_, id)| (*id, String::new())).collect(),
+        )
     }
 
     /// Lets the events of a batch come again at once.

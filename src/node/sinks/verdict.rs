@@ -10,6 +10,8 @@ use super::view::Refusal;
 const FIELD: &str = "refused";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
+type Fields<'b> = BTreeMap<String, &'b RawValue>;
+
 /// # Errors
 /// What is wrong with the answer. It never quotes the answer.
 pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
@@ -17,24 +19,26 @@ pub(super) fn refused(body: &[u8]) -> Result<Vec<Refusal>, &'static str> {
     // A framework may encode an answer that its handler has encoded already.
     let inner = serde_json::from_slice::<String>(body).ok();
     let body = inner.as_ref().map_or(body, |text| text.trim().as_bytes());
-    if let Ok(fields) = serde_json::from_slice::<BTreeMap<String, &RawValue>>(body) {
-        let lists = fields.iter().filter(|(name, _)| name.eq_ignore_ascii_case(FIELD)).map(|(_, list)| listed(list));
-        let lists: Option<Vec<_>> = lists.collect();
+    // Workflow tools wrap an answer in a list.
+    let objects =
+        serde_json::from_slice::<Fields<'_>>(body).map(|one| vec![one]).or_else(|_| serde_json::from_slice(body));
+    if let Ok(objects) = objects {
+        let named = objects.iter().flatten().filter(|(name, _)| name.eq_ignore_ascii_case(FIELD));
+        let lists: Option<Vec<_>> = named.map(|(_, list)| listed(list)).collect();
         return lists.map(|all| all.concat()).ok_or("its `refused` is no list of objects with an `id`");
     }
     // Without the zero bytes, the word shows also in UTF-16.
     let letters: Vec<u8> = body.iter().filter(|byte| **byte != 0).map(u8::to_ascii_lowercase).collect();
-    let may_refuse = body.starts_with(b"{") || letters.windows(FIELD.len()).any(|word| word == FIELD.as_bytes());
-    if may_refuse && serde_json::from_slice::<&RawValue>(body).is_err() {
-        Err("it is broken JSON")
-    } else {
-        Ok(Vec::new())
+    let may_refuse = letters.contains(&b'{') && letters.windows(FIELD.len()).any(|word| word == FIELD.as_bytes());
+    match serde_json::from_slice::<&RawValue>(body) {
+        Err(error) if may_refuse || error.is_eof() && body.starts_with(b"{") => Err("it is broken JSON"),
+        Ok(_) | Err(_) => Ok(Vec::new()),
     }
 }
 
 /// An id may also stand alone.
 fn listed(list: &RawValue) -> Option<Vec<Refusal>> {
-    if ["null", "false", "0"].contains(&list.get()) {
+    if ["null", "false", "0", "{}", "\"\""].contains(&list.get()) {
         return Some(Vec::new());
     }
     let one = |member: &RawValue| match serde_json::from_str(member.get()) {
@@ -63,10 +67,18 @@ mod tests {
     }
 
     #[test]
+    fn broken_json_that_is_whole_and_names_no_refusal_confirms_all() {
+        for body in ["{'ok': True}", "{\"ok\":1}\n{\"ok\":1}", "stored 3, refused 0", r#"{"refused":{}}"#] {
+            assert_eq!(read(body.as_bytes()), Some(Vec::new()), "{body}");
+        }
+    }
+
+    #[test]
     fn any_reason_is_taken() {
         for (body, why) in [
             (r#"{"refused":[{"id":"a","why":"no"}]}"#, "no"),
             (r#"{"refused":[{"id":"a","why":null}]}"#, ""),
+            (r#"[{"refused":[{"id":"a"}]}]"#, ""),
             (r#"{"refused":[{"id":"a","why":{"code":7}}]}"#, r#"{"code":7}"#),
             ("\u{feff}{\"Refused\":[{\"ID\":\"a\"}]}\r\n", ""),
             (r#""{\"refused\":[\"a\"]}""#, ""),

@@ -46,7 +46,7 @@ pub enum SinkRequest {
         sink: String,
         lease: u64,
     },
-    /// Takes the entries of these keys, each with its log, out of a lease. Release 0.3.0 refuses this and the next request.
+    /// Takes the entries of these keys, each with its log, out of a lease. Release 0.3.0 refuses this and the following requests.
     Withhold {
         sink: String,
         lease: u64,
@@ -57,6 +57,11 @@ pub enum SinkRequest {
         sink: String,
         after: Option<EntryId>,
         limit: usize,
+    },
+    /// As [`Self::Parked`], for the entries of a lease. It has none once it has ended.
+    Leased {
+        sink: String,
+        lease: u64,
     },
 }
 

@@ -102,6 +102,18 @@ async fn a_resent_event_that_is_rejected_is_parked() {
 }
 
 #[tokio::test]
+async fn a_consumer_that_refuses_an_event_of_another_batch_confirms_nothing() {
+    let shop = Shop::start().await;
+    put_many(&shop.client, 0..2).await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    let first = next(&shop.client, "queue", "&limit=1").await;
+    let second = next(&shop.client, "queue", "&limit=1").await;
+    let done = json!({ "batch": second["batch"], "refused": [{ "id": id(&first["events"][0]) }] });
+    assert_eq!(ask(&shop.client, "POST", "sinks/queue/done", done).await.status, 422);
+    assert_eq!(totals(&shop.client, "queue").await[..4], [2, 0, 2, 0]);
+}
+
+#[tokio::test]
 async fn a_retried_event_waits_also_in_the_balance() {
     let shop = Shop::start().await;
     put(&shop.client, "k", json!(1)).await;
