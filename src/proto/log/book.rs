@@ -12,6 +12,8 @@ use ringfort_base::id::{BucketId, PartitionId};
 pub const TAKEOVER_MS: u64 = 2000;
 /// Long enough for a sender to pass all partitions of a bucket that cannot be sent.
 const POSTPONED_MS: u64 = 5000;
+/// An entry that has failed alone waits longer than its partition, so that the entries behind it get their turn.
+const SET_BACK_MS: u64 = 3 * POSTPONED_MS;
 /// Open and confirmed ones, for one sink on one node.
 const LEASES_MAX: usize = 256;
 
@@ -77,6 +79,7 @@ pub struct Book {
     turns: BTreeMap<String, usize>,
     /// Until when, by the steady clock.
     postponed: BTreeMap<(SinkId, PartitionId), u64>,
+    set_back: BTreeMap<Item, u64>,
 }
 
 impl Book {
@@ -201,7 +204,9 @@ impl Book {
     pub fn next(&mut self, sink: &str, feeds: &[SinkId], limit: usize, skipped: &[Item], now_ms: u64) -> Vec<Item> {
         let mut out: BTreeMap<(SinkId, Segment), Tally> = BTreeMap::new();
         let leases = self.leases.get(sink).into_iter().flat_map(BTreeMap::values);
-        for (feed, id) in leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items).chain(skipped) {
+        let leased = leases.filter(|lease| now_ms < lease.until_ms).flat_map(|lease| &lease.items);
+        self.set_back.retain(|_, until_ms| now_ms < *until_ms);
+        for (feed, id) in leased.chain(skipped).chain(self.set_back.keys()) {
             out.entry((*feed, id.segment)).or_default().add(id.number);
         }
         self.postponed.retain(|_, until_ms| now_ms < *until_ms);
@@ -258,6 +263,9 @@ impl Book {
     /// Takes entries out of a lease and postpones them, so that its confirmation leaves them waiting.
     pub fn withhold(&mut self, sink: &str, id: u64, items: &[Item], now_ms: u64) {
         if let Some(lease) = self.leases.get_mut(sink).and_then(|leases| leases.get_mut(&id)) {
+            if let ([alone], [_]) = (items, lease.items.as_slice()) {
+                self.set_back.insert(*alone, now_ms + SET_BACK_MS);
+            }
             lease.items.retain(|item| !items.contains(item));
         }
         items.iter().for_each(|item| self.postpone(*item, now_ms));

@@ -42,6 +42,26 @@ async fn batches_shrink_until_they_fit_the_line_in_both_directions() {
     }
 }
 
+#[tokio::test]
+async fn a_key_that_never_fits_the_line_holds_up_no_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start(&dir, ["office", "plant"]).await;
+    let [office, plant] = nodes.each_ref().map(Node::owner);
+    let line = Line::to(&[nodes[0].url().await]).await;
+    line.set(State::Narrow);
+    create(&office, "orders", "lww").await;
+    let text = invite(&office, json!({ "buckets": ["orders"], "addresses": line.urls })).await;
+    assert_eq!(link(&plant, &text, false).await.status, 201);
+    write(&plant, "orders", "large", json!("x".repeat(1_000_000))).await;
+    // So many that some share the partition of the large one.
+    let rows: String = (0..1000).map(|key| format!("{}\n", json!({ "key": key.to_string(), "value": 1 }))).collect();
+    assert_eq!(call(&plant, "POST", "/v1/buckets/orders/import?format=ndjson", &[], rows).await.status, 200);
+    let waiting = async || get(&plant, "site").await["link"]["outgoing"]["waiting"].as_u64().unwrap();
+    let keys = async || ask(&office, "GET", "buckets/orders/export", Value::Null).await.text().lines().count();
+    eventually("most keys", async || (keys().await > 900).then_some(())).await;
+    eventually("all other keys", async || (waiting().await == 1).then_some(())).await;
+}
+
 /// A record of a map with w = 1 is read from all its owners, so it cannot be read while one is down.
 async fn other_buckets_pass_an_unreadable_map(is_cluster_the_caller: bool) {
     let mut cluster = Cluster::start(3).await;
