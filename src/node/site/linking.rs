@@ -120,7 +120,13 @@ impl SiteService {
         // The other site changes only if this one can follow.
         State::clone(&self.control.state()).apply(command.clone())?;
         self.check_contents(&mut line, [&mine, &theirs], asked.merge).await?;
-        line.call(Call::Accept { hash, theirs: definitions(&mine), is_new: state.site_link().is_none() }).await?;
+        let is_new = state.site_link().is_none();
+        let mut accepted = line.call(Call::AcceptSurveyed { hash, theirs: definitions(&mine), is_new }).await;
+        // Release 0.3.0 knows only the older call.
+        if line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) {
+            accepted = line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await;
+        }
+        accepted?;
         self.control.order(caller, command).await.map(drop)
     }
 

@@ -116,7 +116,9 @@ impl State {
             for name in self.newly_linked_maps(&link.terms, &theirs) {
                 let here = self.buckets.get(&name).map(|bucket| &bucket.definition);
                 if here.into_iter().chain(theirs.get(&name)).any(|definition| definition.ttl_ms.is_some()) {
-                    let remedy = format!("run `ringfort bucket set {name} --ttl none` where it has one");
+                    let remedy = format!(
+                        "run `ringfort bucket set {name} --ttl none` where it has one, and write its records again"
+                    );
                     return Err(Reason::Conflict.because(format!("map `{name}` has a ttl; {NO_TTL}; {remedy}")));
                 }
                 self.sections.site.without_ttl.insert(name);
@@ -133,8 +135,9 @@ impl State {
                 (None, Some(definition)) => drop(self.put_bucket(name.clone(), definition)?),
                 (Some(kind), Some(definition)) if kind != definition.kind => {
                     let [one, other] = [kind, definition.kind].map(Kind::name);
-                    return Err(Reason::Conflict
-                        .because(format!("bucket `{name}` is of kind {one} on one site and {other} on the other")));
+                    return Err(Reason::Conflict.because(format!(
+                        "bucket `{name}` is of kind {one} here and {other} on the other site; remove one of them"
+                    )));
                 }
                 (Some(_), _) => {}
             }

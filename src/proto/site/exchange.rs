@@ -274,7 +274,7 @@ pub enum Call {
         now_ms: u64,
     },
     Grant(Granted),
-    /// What does this bucket hold? Release 0.3.0 refuses this call and the following ones, which a healthy link never makes.
+    /// What does this bucket hold? Release 0.3.0 refuses this call and the following ones, which a working link does not need.
     Survey(String),
     /// As [`Self::Fetch`], for a smaller batch.
     FetchSome {
@@ -286,6 +286,12 @@ pub enum Call {
     Withhold {
         batch: String,
         keys: Vec<Wanted>,
+    },
+    /// As [`Self::Accept`], from a caller that has checked what the buckets of both sites hold.
+    AcceptSurveyed {
+        hash: [u8; 32],
+        theirs: BTreeMap<String, Definition>,
+        is_new: bool,
     },
 }
 

@@ -86,10 +86,10 @@ async fn furnish(client: &Client, url: &str) -> Held {
     register::furnish(client, "a").await.0
 }
 
-async fn link(office: &Client, plant: &Client, buckets: &[&str]) -> Reply {
-    let line = done(plant, "POST", "site/invite", json!({ "buckets": buckets })).await.json()["line"].take();
+async fn link(caller: &Client, inviter: &Client, buckets: &[&str]) -> Reply {
+    let line = done(inviter, "POST", "site/invite", json!({ "buckets": buckets })).await.json()["line"].take();
     let (buckets, direction, code) = invite::split_line(line.as_str().unwrap()).unwrap();
-    ask(office, "POST", "site/link", json!({ "invite": code, "buckets": buckets, "direction": direction })).await
+    ask(caller, "POST", "site/link", json!({ "invite": code, "buckets": buckets, "direction": direction })).await
 }
 
 async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String>, String)> {
@@ -154,4 +154,8 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     done(&plant, "PUT", "buckets/counts", json!({ "kind": "map" })).await;
     let refused = link(&office, &plant, &["counts"]).await;
     assert!(refused.text().contains("update it to release 0.4.0"), "{refused:?}");
+    done(&plant, "PUT", "buckets/prices", json!({})).await;
+    let refused = link(&plant, &office, &["prices"]).await;
+    assert!(refused.text().contains("update the calling site"), "{refused:?}");
+    assert_eq!(link(&office, &plant, &["quotes"]).await.status, 201);
 }
