@@ -171,7 +171,7 @@ async fn remove(
     let ((bucket, id), _known) = (path::bucket_and_id(uri.path())?, query(&uri)?);
     match kv::text(&headers, &TICKET)? {
         Some(ticket) => node.cache().give_back(node.cache().redeem(&caller, (bucket, id), ticket).await?).await,
-        None => node.cache().drop_result((bucket, id)).await?,
+        None => node.cache().drop_result(&caller, (bucket, id)).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }

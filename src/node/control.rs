@@ -163,6 +163,13 @@ impl Control {
         self.commit(caller, command.in_words(), command).await.map(drop)
     }
 
+    /// For a feature that works below this level too, but better at it. Returns whether the cluster has the level.
+    pub(crate) async fn try_level(&self, caller: &Caller, level: Level) -> bool {
+        let state = self.state();
+        let may_raise = || level.format().is_some_and(|format| state.check_raise(&format).is_ok());
+        state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
+    }
+
     /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let (state, sight) = (self.state(), Arc::clone(&self.sight.borrow()));

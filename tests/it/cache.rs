@@ -175,3 +175,18 @@ async fn a_drop_ends_the_tickets_that_were_given_before_it() {
     assert_eq!(with_ticket(&client, "PUT", PAGE, &early, "old").await.problem(), refused);
     assert_eq!(get(&client, PAGE).await.text(), "new");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_that_needs_no_majority_caches_without_one() {
+    const PAGE: &str = "/v1/cache/pages/prices";
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client(0);
+    cluster.bucket("pages", json!({ "r": 1, "w": 1 })).await;
+    assert_eq!(get(&client, "/v1/cache/pages/first").await.status, 404);
+    for node in [1, 2] {
+        cluster.signal(node, Signal::KILL);
+    }
+    let miss = eventually("a ticket", async || Some(get(&client, PAGE).await).filter(|it| it.status == 404)).await;
+    assert_eq!(with_ticket(&client, "PUT", PAGE, &miss, "new").await.status, 200);
+    assert_eq!(call(&client, "DELETE", PAGE, &[], "").await.status, 204);
+}

@@ -7,29 +7,36 @@ use crate::error::NodeError;
 use crate::kv::requests::WriteOptions;
 use ringfort_base::codec::Blob;
 use ringfort_proto::cache::{DROPS_BUCKET, LastDrop};
-use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Action;
 
 impl Cache {
-    /// Adds the bucket of markers before the first ticket. The cache also works without it, as during an update.
+    /// Adds the bucket of markers. The cache also works without it, as during an update.
     pub(super) async fn start_drops(&self, caller: &Caller) {
         let state = self.control.state();
-        let is_allowed =
-            || state.level() >= Level::TWO || Level::TWO.format().is_some_and(|it| state.check_raise(&it).is_ok());
         if !state.buckets.contains_key(DROPS_BUCKET)
-            && is_allowed()
+            && state.level() >= Level::TWO
             && let Err(error) = self.control.order(caller, Command::StartCacheDrops).await
         {
             tracing::debug!(%error, "a drop does not end the tickets of the cache yet");
         }
     }
 
-    /// None if this node knows no bucket of markers.
+    /// The bucket of markers for the results of this bucket. They need a majority, which a bucket with `r + w ≤ n` has chosen
+    /// to do without.
+    fn markers(&self, bucket: &str) -> Option<Bucket> {
+        let state = self.control.state();
+        let Definition { n, r, w, .. } = state.buckets.get(bucket)?.definition;
+        state.buckets.get(DROPS_BUCKET).filter(|_| r + w > n).cloned()
+    }
+
+    /// None without markers.
     pub(super) async fn last_drop(&self, question: &Question) -> Result<Option<LastDrop>, NodeError> {
-        let Some(markers) = self.control.state().buckets.get(DROPS_BUCKET).map(|it| it.id) else { return Ok(None) };
-        let place = IndexKey::new(markers, &Key::new(LastDrop::key_of(&question.place))?);
+        let Some(markers) = self.markers(&question.bucket) else { return Ok(None) };
+        let place = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.place))?);
         Ok(Some(LastDrop::of(self.keys.read_place(&place, None).await?.as_deref())))
     }
 
@@ -65,13 +72,16 @@ impl Cache {
     ///
     /// # Errors
     /// Of a write. Repeat the drop then.
-    pub async fn drop_result(&self, (bucket, id): (String, Key)) -> Result<(), NodeError> {
+    pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.place(&bucket, &id).await?))?;
         self.learn_of_markers().await;
+        if Box::pin(self.control.try_level(caller, Level::TWO)).await {
+            Box::pin(self.start_drops(caller)).await;
+        }
         let view = self.control.view();
         let mark = Action::Put { content_type: String::new(), body: Blob::default(), ttl_ms: None };
-        let marked = match view.state.buckets.get(DROPS_BUCKET) {
-            Some(markers) => Box::pin(self.keys.put_internal(&view, markers, &marker, mark)).await,
+        let marked = match self.markers(&bucket) {
+            Some(markers) => Box::pin(self.keys.put_internal(&view, &markers, &marker, mark)).await,
             None => Ok(()),
         };
         // Also without the marker: a full disk refuses that, but takes a delete.

@@ -22,7 +22,8 @@ impl State {
     }
 
     /// How often the control state was lost. The layout's version jumps once for each loss.
-    pub(super) fn recoveries(&self) -> u64 {
+    #[must_use]
+    pub fn recoveries(&self) -> u64 {
         self.layout.version / FENCE_JUMP
     }
 
