@@ -376,6 +376,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> Failure {
     let text = |name: &str| problem.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let message = match text("detail") {
         detail if detail.is_empty() => format!("the node answered {status}"),
+        detail if text("request_id").is_empty() => format!("{detail} ({})", text("code")),
         detail => format!("{detail} ({}, request {})", text("code"), text("request_id")),
     };
     Failure::new(exit, message)
