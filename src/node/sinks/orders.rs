@@ -12,11 +12,10 @@ use crate::access::Caller;
 use crate::cluster::view::draw;
 use crate::error::NodeError;
 use ringfort_base::id::NodeId;
-use ringfort_proto::control::Command;
-use ringfort_proto::control::Refused;
+use ringfort_proto::control::{Command, Refused};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::log::change::Change;
-use ringfort_proto::log::entry::{EntryId, Segment};
+use ringfort_proto::log::entry::{EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::{Outcome, Progress};
 use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::log::tally::Tally;
@@ -55,6 +54,13 @@ pub enum Selection {
     },
     Ids(Vec<String>),
     All,
+}
+
+impl Order {
+    /// The entries with the outcome that this order changes.
+    fn candidates(self, progress: &Progress, feed: SinkId) -> Tally {
+        if self == Self::Resend { progress.with(feed, Outcome::Delivered) } else { progress.parked(feed) }
+    }
 }
 
 fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
@@ -175,8 +181,7 @@ impl SinkService {
             let mut progress = Progress::of(stored.as_deref());
             let numbers = match order {
                 Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
-                Order::Resend => numbers.common(&progress.with(fed.id, Outcome::Delivered)),
-                Order::Retry | Order::Drop => numbers.common(&progress.parked(fed.id)),
+                Order::Resend | Order::Retry | Order::Drop => numbers.common(&order.candidates(&progress, fed.id)),
             };
             let chosen = numbers.count();
             let mut events = chosen;
@@ -232,7 +237,7 @@ impl SinkService {
                 for day in self.days(from_ms, to_ms)? {
                     for fed in feeds {
                         let found = self.progress_of(fed.log, &day).await?.into_iter();
-                        chosen.extend(found.map(|(segment, it)| (segment, it.with(fed.id, order.concerns()))));
+                        chosen.extend(found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))));
                     }
                 }
             }

@@ -91,11 +91,8 @@ async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> hyper::
         state.taken.insert(event["id"].as_str().unwrap().to_owned(), event);
     }
     state.requests.push((head.headers, body));
-    let text = match answer {
-        Value::Null => String::new(),
-        Value::String(text) => text,
-        other => other.to_string(),
-    };
+    let json = if answer.is_null() { String::new() } else { answer.to_string() };
+    let text = answer.as_str().map_or(json, str::to_owned);
     let mut response = Response::builder().status(status).header("content-type", "application/json");
     if let Some(seconds) = state.retry_after_s.filter(|_| status >= 300) {
         response = response.header("retry-after", seconds);
