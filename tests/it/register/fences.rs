@@ -33,6 +33,25 @@ async fn a_backup_brings_states_back_under_higher_fences_each_time() {
 }
 
 #[tokio::test]
+async fn a_restore_passes_fences_that_have_jumped_ahead_of_the_clock() {
+    let (dir, _lost, admin) = lone_node().await;
+    let backup = async || call(&admin, "GET", "/v1/backup", &[], "").await.body;
+    let bring_back = async |file: Vec<u8>| {
+        assert_eq!(call(&admin, "DELETE", "/v1/buckets/devices", &[], "").await.status, 204);
+        assert_eq!(call(&admin, "POST", "/v1/restore?bucket=devices", &[], file).await.status, 200);
+    };
+    bring_back(backup().await).await;
+    let file = backup().await;
+    for _ in 0..2 {
+        bring_back(file.clone()).await;
+    }
+    let last = Gate::begin(&admin, "last", 3600).await.hold("a").await;
+    let new = Node::start(&dir.path().join("new")).await;
+    assert_eq!(call(&new.owner(), "POST", "/v1/restore", &[], file).await.status, 200);
+    assert!(Gate::begin(&new.owner(), "next", 3600).await.hold("a").await.fence > last.fence);
+}
+
+#[tokio::test]
 async fn a_register_that_is_created_again_has_no_states_and_higher_fences() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;

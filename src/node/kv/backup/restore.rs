@@ -28,9 +28,14 @@ use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
+use ringfort_proto::register::floor_after_restore;
 use ringfort_proto::register::refused_bucket;
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::tasks::state::FENCE_JUMP;
+
+/// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
+const LOST_JUMPS_MAX: u64 = 256;
 
 const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
 
@@ -108,6 +113,20 @@ impl RestoreOptions {
 impl Contents {
     fn made(&self) -> String {
         self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
+    }
+
+    /// A jump takes fences ahead of the clock, which then no longer lifts a restore above earlier ones. So the saved fences run on
+    /// with the clock. A whole restore also passes what the lost cluster may have added since.
+    fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
+        let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
+        let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
+        self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
+        // A register that is created again begins above the highest removed one.
+        let highest = self.buckets.iter().filter_map(|head| head.fence_floor).max().unwrap_or(0);
+        let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
+        for floor in self.buckets.iter_mut().filter_map(|head| head.fence_floor.as_mut()) {
+            *floor = if is_whole { above_all } else { advance(*floor) };
+        }
     }
 
     /// The buckets that are wanted, under their names here.
@@ -210,7 +229,9 @@ impl Restore {
 
     async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
         let Self { backups, caller, file, options, mut contents, place, claim } = self;
-        let (heads, is_whole) = (contents.wanted(&options), options.bucket.is_none());
+        let is_whole = options.bucket.is_none();
+        contents.advance_fences(backups.cluster.time_ms(), is_whole);
+        let heads = contents.wanted(&options);
         let names = heads.iter().map(|head| head.name.clone()).collect();
         let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
         let tasks = std::mem::take(&mut contents.access.tasks);
