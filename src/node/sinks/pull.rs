@@ -160,11 +160,12 @@ impl SinkService {
         let ask = |(node, lease)| self.ask(node, SinkRequest::Leased { sink: name.to_owned(), lease });
         let mut leased = BTreeSet::new();
         for answer in join_all(leases_of(batch)?.into_iter().map(ask)).await {
-            match answer {
-                SinkResponse::Parked(ids) if !ids.is_empty() => leased.extend(ids.into_iter().map(|(id, _)| id)),
-                // A repeat, a machine of release 0.3.0, or one that will fail the confirmation too.
-                _ => return Ok(()),
+            // No ids come for a repeat, from release 0.3.0, or from a machine that will fail the confirmation too.
+            let SinkResponse::Parked(ids) = answer else { return Ok(()) };
+            if ids.is_empty() {
+                return Ok(());
             }
+            leased.extend(ids.into_iter().map(|(id, _)| id));
         }
         match refused.iter().find(|(id, _)| !leased.contains(id)) {
             Some((id, _)) => Err(invalid("refused", format!("event {id} is not in this batch"))),
