@@ -250,3 +250,18 @@ async fn a_backup_of_format_two_is_restored_for_ever() {
     let source = ask(&owner, "GET", "/v1/sources/feed", "").await.json();
     assert_eq!((&source["definition"]["mode"], &source["state"]), (&json!("mirror"), &json!("paused")), "{source}");
 }
+
+/// A backup of format 3, as release 0.4.0 wrote it after a restore. It is never made anew either.
+#[tokio::test]
+async fn a_backup_of_format_three_is_restored_for_ever() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    let report = ask(&owner, "POST", "/v1/restore", include_bytes!("../fixtures/backup-3.gz").to_vec()).await;
+    assert_eq!(report.status, 200, "{report:?}");
+    for (number, cents) in [("1", 29), ("1798354652548", 31)] {
+        let version = ask(&owner, "GET", &format!("/v1/documents/tariff/versions/{number}"), "").await;
+        assert_eq!(version.json()["cents"], cents);
+    }
+    assert_eq!(ask(&owner, "GET", "/v1/kv/orders/4711", "").await.text(), r#"{ "pallets": 2 }"#);
+}
