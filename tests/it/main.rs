@@ -67,6 +67,7 @@ mod monitoring;
 mod openapi;
 mod presence;
 mod problems;
+mod random;
 mod reach;
 mod refused;
 mod register;

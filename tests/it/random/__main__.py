@@ -23,6 +23,8 @@ from nodes import Violation
 from world import AT_END, STEPS, TRAITS, World
 
 FEATURES = ["buckets", "values", "maps", "registers", "documents", "sinks", "sites", "backups", "kills"]
+# This seed has every kind of step early. After a change to the steps, choose one that has them again.
+SHORT_RUN = ["--seed", "1550", "--steps", "95", "--every-step"]
 STOPS = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 
@@ -98,7 +100,9 @@ def main():
     parser.add_argument("--without", action="append", default=[], choices=[*STEPS, *TRAITS], metavar="NAME",
                         help="leave out one of the names below; may be repeated")
     parser.add_argument("--every-step", action="store_true", help="end with 2 unless each kind of step has run")
-    options, counts = parser.parse_args(), collections.Counter()
+    parser.add_argument("--short", action="store_true", help="the run of the check: " + " ".join(SHORT_RUN))
+    options = parser.parse_args(sys.argv[1:] + (SHORT_RUN if "--short" in sys.argv else []))
+    counts = collections.Counter()
     for number in STOPS:
         signal.signal(number, stop)
     end = time.monotonic() + 60 * (options.minutes or float("inf"))
