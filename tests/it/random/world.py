@@ -1,6 +1,7 @@
 """The two sites with their model, the table of steps, and the writes and reads that all features share."""
 import base64
 import collections
+import contextlib
 import hashlib
 import itertools
 import json
@@ -127,6 +128,9 @@ class World:
     def end(self):
         for node in self.nodes:
             node.kill()
+            # The crash reports stay beside the logs.
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copytree(f"{node.data}/crashes", f"{node.data}.crashes", dirs_exist_ok=True)
             shutil.rmtree(node.data, ignore_errors=True)
         if self.line:
             hang_up(self.line.server)
