@@ -69,7 +69,7 @@ impl Field {
 
     /// Checks the field's shape, and removes what a concurrent write of another shape has left. That would show later.
     fn demand(&mut self, shape: Shape, fault: Fault, write: &Write<'_>) -> Result<(), Fault> {
-        if self.shape().is_some_and(|there| there != shape) {
+        if !self.allows(shape) {
             return Err(fault);
         }
         let has_base = self.base(shape).is_some();
@@ -84,7 +84,7 @@ impl Field {
 
     /// Keeps a field that has lost its last element or child. Any value that is set elsewhere wins over this one.
     fn keep(&mut self, empty: &str, write: &Write<'_>) {
-        if self.shape().is_none() {
+        if !self.is_there() {
             self.push(Item { stamp: Stamp(0), ..write.item(Part::Value(empty.to_owned())) });
         }
     }
@@ -118,13 +118,16 @@ impl Field {
 
     fn edit(&mut self, path: &[String], depth: usize, change: &Change, write: &Write<'_>) -> Result<(), Fault> {
         let Some((name, rest)) = path.split_first() else { return self.change(change, depth, write) };
-        let was_there = self.shape().is_some();
         self.demand(Shape::Map, Fault::NoMap, write)?;
-        self.child(name.clone(), depth)?.edit(rest, depth + 1, change, write)?;
-        if self.children.get(name).is_some_and(Self::is_empty) {
+        let child = self.child(name.clone(), depth)?;
+        // Only the last field of a path can go. Its parent is kept then, and so are all above.
+        let may_go = rest.is_empty() && child.is_there();
+        child.edit(rest, depth + 1, change, write)?;
+        let has_gone = may_go && !child.is_there();
+        if child.is_empty() {
             self.children.remove(name);
         }
-        if was_there {
+        if has_gone {
             self.keep("{}", write);
         }
         Ok(())
@@ -144,7 +147,7 @@ impl Field {
                 elements.iter().for_each(|element| self.push(write.item(Part::Element(element.clone()))));
                 self.keep("[]", write);
             }
-            Change::Take(_) if self.shape().is_none() => {}
+            Change::Take(_) if !self.is_there() => {}
             Change::Take(elements) => {
                 self.demand(Shape::Set, Fault::NoSet, write)?;
                 self.take(&elements.iter().map(String::as_str).collect(), write);

@@ -94,9 +94,26 @@ impl Field {
         self.items.is_empty() && self.children.is_empty()
     }
 
+    fn latest_item(&self) -> Option<(Stamp, Dot, Shape)> {
+        #[cfg(test)]
+        super::tests::count_visit();
+        self.items.iter().rev().find_map(|item| Some((item.stamp, item.dot, item.shape()?)))
+    }
+
     fn latest(&self) -> Option<(Stamp, Dot, Shape)> {
-        let own = self.items.iter().rev().find_map(|item| Some((item.stamp, item.dot, item.shape()?)));
-        own.max(self.children.values().filter_map(Self::latest).max().map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
+        let below = self.children.values().filter_map(Self::latest).max();
+        self.latest_item().max(below.map(|(stamp, dot, _)| (stamp, dot, Shape::Map)))
+    }
+
+    /// Whether it has a shape. A patch removes fields in the order of their names, so the search begins at the end.
+    pub(super) fn is_there(&self) -> bool {
+        self.latest_item().is_some() || self.children.values().rev().any(Self::is_there)
+    }
+
+    /// Whether it has this shape or none. Each edit asks this of all its parents, so a map answers without a walk.
+    pub(super) fn allows(&self, shape: Shape) -> bool {
+        let is_map_at_most = self.latest_item().is_none_or(|(.., own)| own == Shape::Map);
+        shape == Shape::Map && is_map_at_most || self.shape().is_none_or(|there| there == shape)
     }
 
     /// Where concurrent writes disagree about it, the latest decides. None: the field is not there.
@@ -176,13 +193,7 @@ impl Field {
     /// The fields below this one, and all elements that were put.
     pub(super) fn count(&self) -> usize {
         let elements = self.items.iter().filter(|item| matches!(item.part, Part::Element(_))).count();
-        elements
-            + self
-                .children
-                .values()
-                .filter(|child| child.shape().is_some())
-                .map(|child| 1 + child.count())
-                .sum::<usize>()
+        elements + self.children.values().filter(|child| child.is_there()).map(|child| 1 + child.count()).sum::<usize>()
     }
 
     pub(super) fn visit(&self, visit: &mut impl FnMut(&Item)) {

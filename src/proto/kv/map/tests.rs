@@ -1,5 +1,7 @@
 //! Records under operations, merges and limits.
 
+use std::cell::Cell;
+
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use ringfort_base::codec;
@@ -11,6 +13,15 @@ use crate::kv::bucket::Kind;
 use crate::kv::object::Memory;
 
 const DAY_MS: u64 = 86_400_000;
+
+thread_local! {
+    /// How many fields this test has asked for their shape.
+    static VISITS: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(super) fn count_visit() {
+    VISITS.set(VISITS.get() + 1);
+}
 
 /// One owner of one key.
 #[derive(Debug, Clone)]
@@ -205,6 +216,19 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
     assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
     assert_eq!(a.fault(operations(&json!({ "tags": { "put": ["more"] } }))), Fault::TooManyItems);
     a.patch(json!({ "n": { "add": -1 }, "tags": { "remove": [0] } }));
+}
+
+#[test]
+fn the_work_of_a_patch_grows_with_its_fields_and_not_with_their_square() {
+    const FIELDS: usize = ITEMS_MAX - patch::DEPTH_MAX;
+    let mut owner = Owner::new(1);
+    for operation in [json!({ "add": 1 }), json!({ "remove": true }), json!({ "add": 2 })] {
+        let edits = (0..FIELDS).map(|number| (format!("/a/b/c/d/e/f/g/{number}"), operation.clone()));
+        VISITS.set(0);
+        owner.patch(edits.collect());
+        assert!(VISITS.get() < 50 * FIELDS, "{operation}: {} visits", VISITS.get());
+    }
+    assert_eq!(owner.shows().pointer("/a/b/c/d/e/f/g/7"), Some(&json!(2)));
 }
 
 #[test]
