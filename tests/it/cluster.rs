@@ -65,10 +65,20 @@ impl Cluster {
     }
 
     pub async fn start_of(binary: &str, nodes: u16) -> Self {
+        Self::start_by(Command::new(binary), nodes).await
+    }
+
+    /// The nodes pass for this release until they are started again.
+    pub async fn start_as(release: &str, nodes: u16) -> Self {
+        let mut command = Command::new(support::BINARY);
+        command.env("RINGFORT_TEST_RELEASE", release);
+        Self::start_by(command, nodes).await
+    }
+
+    async fn start_by(mut command: Command, nodes: u16) -> Self {
         let dir = tempfile::tempdir().unwrap();
         // Cuts nothing as long as it is not there.
         let cuts = dir.path().join("cuts");
-        let mut command = Command::new(binary);
         // What the nodes print is looked for in its log.
         command.args(["dev", "-v", "--nodes", &nodes.to_string(), "--port", &free_ports(18).to_string(), "--data"]);
         command.arg(dir.path().join("d")).current_dir(dir.path()).env(CUT_FILE, cuts);

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::cli::client::full;
+use ringfort::cli::client::{Client, full};
 use ringfort::node::diagnostics::status::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;
@@ -251,4 +251,15 @@ async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
     assert_eq!(older.wait().code(), Some(78));
     assert!(older.log().contains("is intact, but it needs release 0.4.0"), "{}", older.log());
     machine(dir.path()).await;
+}
+
+/// Waits until the cluster knows that this machine runs the program under test, and returns the format level.
+pub async fn level_once_upgraded(owner: &Client, machine: &str) -> Value {
+    eventually("the new release is known", async || {
+        let members = call(owner, "GET", "/v1/members", &[], "").await.json();
+        let is_upgraded = |member: &Value| member["name"] == machine && member["release"] == env!("CARGO_PKG_VERSION");
+        members["members"].as_array()?.iter().any(is_upgraded).then_some(())
+    })
+    .await;
+    call(owner, "GET", "/v1/update", &[], "").await.json()["level"].take()
 }

@@ -1,7 +1,7 @@
 //! Updates from a real earlier release. `tests/run --upgrade` builds each, and names it in `RINGFORT_OLD` and
 //! `RINGFORT_OLD_RELEASE`.
 
-use crate::support::{Node, eventually};
+use crate::support::{Node, Reply, call, eventually};
 use crate::update::cluster::{crash_loop, level_waits_for_finish};
 use crate::update::ends;
 use crate::update::site::{Fault, Site};
@@ -68,17 +68,37 @@ async fn a_worker_that_keeps_crashing_goes_back_under_the_old_launcher() {
     }
 }
 
+/// Release 0.3.0 cannot list a sink's waiting events. The answer says so, and blames no connection.
+async fn lists_waiting_events(site: &Site, all_are_upgraded: bool) {
+    let ask = async || call(&site.nodes[0].owner(), "GET", "/v1/sinks/erp/waiting", &[], "").await;
+    let is_right = |reply: Reply| {
+        if all_are_upgraded {
+            return reply.status == 200;
+        }
+        reply.status == 409 && reply.text().contains("still runs 0.3.0")
+    };
+    eventually("the list of waiting events", async || is_right(ask().await).then_some(())).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_is_upgraded_by_hand_reaches_the_level() {
     let mut site = Site::start(&AS_OLD).await;
     let writers = site.write();
     writers.have_written(100).await;
+    let has_sinks = old() != "0.2.0";
+    if has_sinks {
+        let sink = r#"{"buckets":["orders"],"to":"pull"}"#;
+        assert_eq!(call(&site.nodes[0].owner(), "PUT", "/v1/sinks/erp", &[], sink).await.status, 201);
+    }
     site.in_front.clear();
     for at in 0..3 {
         site.nodes[at].stop();
         site.nodes[at] = site.spawn(at, &[]);
         site.until_they_run(&[at], OWN).await;
         assert!(at == 2 || site.order("raise").await.text().contains(&format!("still runs {}", old())));
+        if has_sinks {
+            lists_waiting_events(&site, at == 2).await;
+        }
     }
     eventually("the level", async || (site.order("raise").await.status == 200).then_some(())).await;
     site.none_is_lost(writers).await;
