@@ -2,7 +2,10 @@ import js from "@eslint/js";
 import { defineConfig } from "eslint/config";
 import typescript from "typescript-eslint";
 
-const used = ["AbortController", "Blob", "URL", "console", "fetch", "process", "setTimeout"];
+const used = [
+  ...["AbortController", "AbortSignal", "Blob", "CompressionStream", "File", "Response", "TextEncoder", "URL", "WebAssembly"],
+  ...["console", "document", "fetch", "performance", "process", "setTimeout"],
+];
 
 export default defineConfig(
   { ignores: ["dist"] },

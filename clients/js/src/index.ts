@@ -1,8 +1,11 @@
 // The calls that a program makes.
 
+import { type Encoded, encode } from "./encode.js";
 import { Refused, Unavailable } from "./errors.js";
 import { Nodes, type Request, sleep } from "./nodes.js";
-import { type Entry, type Row, decode, duration, encode, entryIn, target, uuid7 } from "./values.js";
+import { checked, duration, target } from "./target.js";
+import { uuid7 } from "./uuid.js";
+import { type Entry, type Row, decode, entryIn } from "./values.js";
 import { type WatchEvent, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
@@ -51,6 +54,12 @@ interface Page {
 /** A subscriber lists its topic again after so many messages, and forgets those that have expired. */
 const RELIST_AFTER = 10_000;
 
+/** A node ignores the type of a presence's value: it would give the text `12` back as a number, and an empty one as none. */
+function presenceBody(value: unknown): Promise<Encoded> {
+  const isMistaken = typeof value === "string" && (value === "" || !(decode(new TextEncoder().encode(value), "json") instanceof Uint8Array));
+  return encode(isMistaken ? JSON.stringify(value) : value);
+}
+
 /** A connection to a cluster. All times are in milliseconds. Keys that are not UTF-8 are left out of lists and watches. */
 export class Client {
   readonly #nodes: Nodes;
@@ -71,9 +80,9 @@ export class Client {
   }
 
   /** Any other route, such as `/v1/buckets/NAME`, with the same failover. A write in doubt is not sent again. */
-  request(method: string, path: string, value?: unknown): Promise<Response> {
+  async request(method: string, path: string, value?: unknown): Promise<Response> {
     const retry = method === "GET" ? "safe" : "once";
-    return this.#nodes.send({ method, target: path, retry, ...(value === undefined ? {} : encode(value)) });
+    return this.#nodes.send({ method, target: path, retry, ...(value === undefined ? {} : await encode(value)) });
   }
 
   async get<T = unknown>(bucket: string, key: string, { signal }: Abortable = {}): Promise<Entry<T> | undefined> {
@@ -91,9 +100,9 @@ export class Client {
     }
   }
 
-  /** Stores a string, a `Uint8Array`, or anything else as JSON. The conditions need a `strong` bucket. */
+  /** Stores a string, any form of bytes, or what JSON can hold; anything else throws. The conditions need a `strong` bucket. */
   async put(bucket: string, key: string, value: unknown, options: { ttl?: number; ifMatch?: string; ifAbsent?: boolean } = {}): Promise<void> {
-    const { body, headers } = encode(value);
+    const { body, headers } = await encode(value);
     if (options.ifMatch !== undefined) headers["If-Match"] = options.ifMatch;
     if (options.ifAbsent) headers["If-None-Match"] = "*";
     await this.#write("PUT", target(["kv", bucket, key], { ttl: duration(options.ttl) }), headers, body);
@@ -104,11 +113,12 @@ export class Client {
   }
 
   #write(method: string, target: string, headers: Record<string, string>, body?: BodyInit): Promise<Response> {
-    return this.#nodes.send({ method, target, retry: "repeat", headers: { ...headers, "Idempotency-Key": uuid7() }, body });
+    return this.#nodes.send({ method, target, retry: "repeat", headers: { "Idempotency-Key": uuid7(), ...headers }, body });
   }
 
   /** The keys of a range in byte order, with their values. Pages are read as you iterate. */
-  async *scan<T = unknown>(bucket: string, { prefix, from, before, reverse, signal }: Range & Abortable = {}): AsyncGenerator<Entry<T>> {
+  async *scan<T = unknown>(bucket: string, options: Range & Abortable = {}): AsyncGenerator<Entry<T>> {
+    const { prefix, from, before, reverse, signal } = checked(options);
     for (let next = {}; ; ) {
       const path = target(["kv", bucket], { prefix, from, before, reverse, values: true, ...next });
       const response = await this.#nodes.send({ method: "GET", target: path, retry: "safe", signal });
@@ -121,13 +131,16 @@ export class Client {
 
   /** Each changed key, until the signal aborts. It begins with `reset`, and moves to another node by itself. */
   watch<T = unknown>(bucket: string, options: { prefix?: string; values?: boolean; signal?: AbortSignal } = {}): AsyncGenerator<WatchEvent<T>> {
-    return follow(this.#nodes, target(["changes", bucket], { prefix: options.prefix, values: options.values }), options.signal);
+    const { prefix, values, signal } = checked(options);
+    return follow(this.#nodes, target(["changes", bucket], { prefix, values }), signal);
   }
 
   /** Appends a message to a topic, which is a prefix in a bucket. Returns its key. */
   async publish(bucket: string, topic: string, value: unknown): Promise<string> {
-    const { body, headers } = encode(value);
-    const response = await this.#write("POST", target(["kv", bucket], { prefix: topic }), headers, body);
+    // Before the value is read, so that the keys have the order of the calls.
+    const id = uuid7();
+    const { body, headers } = await encode(value);
+    const response = await this.#write("POST", target(["kv", bucket], { prefix: topic }), { ...headers, "Idempotency-Key": id }, body);
     return ((await response.json()) as { key: string }).key;
   }
 
@@ -177,7 +190,7 @@ export class Client {
       retry: "repeat",
       each: Math.min(5000, ttl / 4),
       signal: left.signal,
-      ...(value === undefined ? {} : encode(value)),
+      ...(value === undefined ? {} : await presenceBody(value)),
     };
     await this.#nodes.send(renewal);
     const renewals = (async (): Promise<void> => {

@@ -1,4 +1,5 @@
-// Starts three nodes, and runs cases.js against them: `node test/run.js node|chromium`. RINGFORT_BINARY names the program.
+// Starts three nodes, and runs cases.js against them: `node test/run.js node|chromium [PART OF A NAME]`.
+// RINGFORT_BINARY names the program.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -56,7 +57,7 @@ async function startCluster() {
   await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
   const slow = await relay(urls[0], (client, piece) => setTimeout(() => client.write(piece), 900));
   const lossy = await relay(urls[0], (client) => client.destroy());
-  return { setup: { urls, token, slow, lossy }, victim: nodes[0].pid };
+  return { setup: { urls, token, slow, lossy, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
 }
 
 try {
@@ -79,7 +80,7 @@ try {
   else void run(base);
   const results = await Promise.race([reported, sleep(240_000, [{ name: "all cases end", error: "no result after four minutes" }])]);
   for (const { name, error } of results) console.log(error ? `not ok: ${name}\n${error}` : `ok: ${name}`);
-  process.exitCode = results.some(({ error }) => error) ? 1 : 0;
+  process.exitCode = results.length === 0 || results.some(({ error }) => error) ? 1 : 0;
 } finally {
   for (const { child } of children) child.kill();
   await Promise.all(children.map(({ ended }) => ended));
