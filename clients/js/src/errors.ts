@@ -15,6 +15,8 @@ export class Refused extends Error {
   constructor(
     readonly status: number,
     readonly problem: Problem,
+    /** The milliseconds that `Retry-After` asks for, or 0. */
+    readonly retryAfter = 0,
   ) {
     super(`${status} ${problem.code ?? ""}: ${problem.detail ?? ""}`);
     this.code = problem.code ?? "";
@@ -31,10 +33,33 @@ export class UnknownOutcome extends Error {
   override name = "UnknownOutcome";
 }
 
+/** A wrong header must not silence a device for days. */
+const RETRY_AFTER_MAX_MS = 60_000;
+
+export function retryAfter(headers: Headers): number {
+  const text = headers.get("Retry-After") ?? "";
+  // A date counts from the answer's own, because the clock of this device may be wrong.
+  const now = Date.parse(headers.get("Date") ?? "") || Date.now();
+  const ms = /^\d+(\.\d+)?$/.test(text) ? Number(text) * 1000 : Date.parse(text) - now;
+  return ms > 0 ? Math.min(ms, RETRY_AFTER_MAX_MS) : 0;
+}
+
 export async function refusal(response: Response): Promise<Refused> {
-  const text = response.status < 400 ? "the server redirects; give the client the final address" : await response.text();
-  const isProblem = response.headers.get("Content-Type") === "application/problem+json";
-  return new Refused(response.status, isProblem ? (JSON.parse(text) as Problem) : { detail: text.slice(0, 200) });
+  const { status, headers } = response;
+  const text = status < 400 ? "the server redirects; give the client the final address" : await response.text();
+  // The answer to a HEAD has this type and no body.
+  const isProblem = text !== "" && headers.get("Content-Type")?.startsWith("application/problem+json");
+  return new Refused(status, isProblem ? (JSON.parse(text) as Problem) : { detail: text.slice(0, 200) }, retryAfter(headers));
+}
+
+/** Turns the refusal with this code into `undefined`. */
+export async function unless<T>(code: string, read: Promise<T>): Promise<T | undefined> {
+  try {
+    return await read;
+  } catch (error) {
+    if (error instanceof Refused && error.code === code) return undefined;
+    throw error;
+  }
 }
 
 /** Whether another node, or a later try, would refuse the request too. */

@@ -1,6 +1,9 @@
 // Chooses the node for each request, and decides whether a failed request is sent again.
 
 import { Refused, Unavailable, UnknownOutcome, couldApply, isFinal, refusal } from "./errors.js";
+import { Pauses } from "./pauses.js";
+import type { Reader } from "./readers.js";
+import { Deadline, Stopwatch, sleep } from "./time.js";
 
 /** `safe` is a read. `repeat` is a write that takes effect once however often it is sent. `once` is any other. */
 export type Retry = "safe" | "repeat" | "once";
@@ -18,6 +21,14 @@ export interface Request {
   signal?: AbortSignal;
 }
 
+export interface Answer<T> {
+  status: number;
+  headers: Headers;
+  body: T;
+  /** Started before the successful try, so the answer is no older than this. */
+  sent: Stopwatch;
+}
+
 interface Probe {
   ms: number;
   named: string[];
@@ -27,42 +38,6 @@ const RANK_EVERY_MS = 30_000;
 const PROBE_MS = 2000;
 // A node remembers an Idempotency-Key for at least 30 s. A later repeat could be a second write.
 const REPEAT_WITHIN_MS = 20_000;
-
-/** Ends early when the signal aborts. */
-export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  return new Promise((resolve) => {
-    const end = (): void => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
-      resolve();
-    };
-    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
-    signal?.addEventListener("abort", end);
-  });
-}
-
-/** Aborts its `signal` when the outer one aborts, or when the time of the last `set` is over. */
-export class Deadline {
-  readonly #controller = new AbortController();
-  readonly signal = this.#controller.signal;
-  #timer: ReturnType<typeof setTimeout> | undefined;
-
-  constructor(readonly outer?: AbortSignal) {
-    outer?.addEventListener("abort", this.end);
-  }
-
-  set(ms: number | undefined): this {
-    clearTimeout(this.#timer);
-    if (ms !== undefined) this.#timer = setTimeout(this.end, ms);
-    return this;
-  }
-
-  readonly end = (): void => {
-    clearTimeout(this.#timer);
-    this.outer?.removeEventListener("abort", this.end);
-    this.#controller.abort();
-  };
-}
 
 const isLoopback = (url: string): boolean => ["127.0.0.1", "localhost", "[::1]"].includes(new URL(url).hostname);
 
@@ -96,9 +71,10 @@ export class Nodes {
     this.order = seeds;
   }
 
-  best(): string {
+  /** The first of the nodes whose pause ends soonest. */
+  best(pauses: Pauses): string {
     if (performance.now() >= this.#rankAt) void this.rank();
-    return this.order[0] as string;
+    return pauses.soonest(this.order);
   }
 
   demote(url: string, others: string[] = []): void {
@@ -145,31 +121,34 @@ export class Nodes {
   }
 
   /** One try. The answer is read to its end, so that a node that stalls in the middle counts as failed. */
-  async #try(url: string, { method, target, headers, body }: Request, ms: number): Promise<Response> {
+  async #try<T>(url: string, request: Request, read: Reader<T>, ms: number): Promise<Answer<T>> {
+    const { method, target, headers, body } = request;
+    const sent = new Stopwatch();
     const deadline = new Deadline().set(ms);
     try {
       const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
-      if (!response.ok && response.status !== 300) throw await refusal(response);
-      const bytes = await response.arrayBuffer();
-      return new Response(bytes.byteLength ? bytes : null, response);
+      if (!response.ok && response.status !== 300 && response.status !== 304) throw await refusal(response);
+      return { status: response.status, headers: response.headers, body: await read(response), sent };
     } finally {
       deadline.end();
     }
   }
 
   /** Tries node after node until the timeout. */
-  async send(asked: Request): Promise<Response> {
+  async send<T>(asked: Request, read: Reader<T>): Promise<Answer<T>> {
     const request = { ...asked, headers: { ...asked.headers } };
     const what = `${request.method} ${request.target}`;
     let deadline = performance.now() + this.timeout;
     let isInDoubt = false;
+    const pauses = new Pauses();
+    let url = this.best(pauses);
     for (let tries = 1; ; tries++) {
-      const [url, began] = [this.best(), performance.now()];
+      const began = performance.now();
       try {
         // A node works on for 0.5 s after a client hangs up.
-        return await this.#try(url, request, Math.max(600, Math.min(request.each ?? 5000, deadline - began)));
+        return await this.#try(url, request, read, Math.max(600, Math.min(request.each ?? 5000, deadline - began)));
       } catch (cause) {
         if (cause instanceof Refused && cause.code === "too_many_idempotency_keys" && !isInDoubt) {
           // A key that is written this often remembers no further write.
@@ -181,17 +160,22 @@ export class Nodes {
           throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause }) : cause;
         }
         this.demote(url);
+        pauses.note(url, cause);
         if (request.retry !== "safe" && !isInDoubt && (cause instanceof Refused ? couldApply(cause) : !wasNotSent(cause))) {
           isInDoubt = true;
           deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }
         const pause = tries < this.order.length ? 0 : (0.5 + Math.random() / 2) * Math.min(50 * tries, 1000);
-        await sleep(Math.max(0, Math.min(pause, deadline - performance.now())), request.signal);
+        const next = this.best(pauses);
+        const left = deadline - performance.now();
+        const isHopeless = pauses.left(next) >= left;
+        if (!isHopeless) await sleep(Math.max(pauses.left(next), Math.min(pause, left)), request.signal);
         // After the pause, because a hidden tab may have slept for long.
-        if (performance.now() >= deadline || request.signal?.aborted) {
+        if (isHopeless || performance.now() >= deadline || request.signal?.aborted) {
           const message = `${what}: the last try, at ${url}, ended with: ${reasonOf(cause)}`;
           throw new (isInDoubt ? UnknownOutcome : Unavailable)(message, { cause });
         }
+        url = next;
       }
     }
   }

@@ -8,6 +8,8 @@ export interface Entry<T = unknown> {
   value: T;
   /** Its concurrent values, in a bucket of kind `siblings`. */
   siblings?: T[];
+  /** When its TTL ends, by the clock of this device. Only `get` knows it. */
+  expires?: Date;
 }
 
 /** A value as lists, events and presence give it. */
@@ -18,6 +20,12 @@ export interface Row {
   text?: string;
   value_b64?: string;
 }
+
+/** A stored value of 1 MiB can unpack to 1 GiB. */
+const UNPACKED_BYTES_MAX = 32 * 1024 * 1024;
+
+/** A proxy that compresses marks an ETag as weak, but a node compares `If-Match` exactly. */
+export const strongEtag = (etag: string): string => etag.replace(/^W\//, "");
 
 export function decode(bytes: Uint8Array, contentType: string): unknown {
   const kind = contentType.toLowerCase();
@@ -32,16 +40,40 @@ export function decode(bytes: Uint8Array, contentType: string): unknown {
   }
 }
 
+export function valueOf(bytes: ArrayBuffer, headers: Headers): unknown {
+  // A node serves types that a browser would execute under a harmless one.
+  return decode(new Uint8Array(bytes), headers.get("Ringfort-Content-Type") ?? headers.get("Content-Type") ?? "");
+}
+
 export const hasValue = (row: Row): boolean => "value" in row || "text" in row || "value_b64" in row;
 
+export const canUnpack = (coding: string): coding is "gzip" | "deflate" => coding === "gzip" || coding === "deflate";
+
+/** Undefined if the bytes are not what their coding says, or unpack to too many. */
+async function unpack(bytes: Uint8Array<ArrayBuffer>, coding: string): Promise<Uint8Array | undefined> {
+  if (!canUnpack(coding)) return undefined;
+  const reader = new Blob([bytes]).stream().pipeThrough(new DecompressionStream(coding)).getReader();
+  const pieces: BlobPart[] = [];
+  try {
+    for (let size = 0; size <= UNPACKED_BYTES_MAX; ) {
+      const { value, done } = await reader.read();
+      if (done) return new Uint8Array(await new Blob(pieces).arrayBuffer());
+      pieces.push(value);
+      size += value.length;
+    }
+    await reader.cancel();
+    return undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/** A value that cannot be read comes as its stored bytes, so that it does not hide the others. */
 export async function valueIn(row: Row): Promise<unknown> {
   if ("value" in row) return row.value;
-  let bytes = row.text === undefined ? Uint8Array.from(atob(row.value_b64 ?? ""), (char) => char.charCodeAt(0)) : new TextEncoder().encode(row.text);
-  if (row.content_encoding === "gzip" || row.content_encoding === "deflate") {
-    const plain = new Blob([bytes]).stream().pipeThrough(new DecompressionStream(row.content_encoding));
-    bytes = new Uint8Array(await new Response(plain).arrayBuffer());
-  }
-  return decode(bytes, row.content_type ?? "");
+  const stored = row.text === undefined ? Uint8Array.from(atob(row.value_b64 ?? ""), (char) => char.charCodeAt(0)) : new TextEncoder().encode(row.text);
+  const plain = row.content_encoding ? await unpack(stored, row.content_encoding.toLowerCase()) : stored;
+  return plain ? decode(plain, row.content_type ?? "") : stored;
 }
 
 export async function entryIn<T>(key: string, etag: string, row: Row & { siblings?: Row[] }): Promise<Entry<T>> {

@@ -1,11 +1,13 @@
 // The tests. They run in Node and in Chromium, in this order, against one cluster.
 
 import { Client } from "../dist/index.js";
+import { cases as answers } from "./answers.js";
 import { cases as cluster } from "./cluster.js";
+import { cases as expiry } from "./expiry.js";
 import { cases as types } from "./types.js";
 
 // `cluster` comes last, because it kills a node.
-const cases = { ...types, ...cluster };
+const cases = { ...types, ...answers, ...expiry, ...cluster };
 
 /** Runs all cases, and tells the runner at `base` how they ended. */
 export async function run(base) {

@@ -3,7 +3,7 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer as serveHttp } from "node:http";
 import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
@@ -42,6 +42,23 @@ function start(program, words, environment = {}) {
   return child;
 }
 
+/** Starts nginx with gzip in front of a node, and leaves its other settings as they are. */
+async function startNginx(node) {
+  const placeholder = createServer();
+  const url = await listen(placeholder);
+  await once(placeholder.close(), "close");
+  const temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((kind) => `${kind}_temp_path ${kind};`).join(" ");
+  const site = `server { listen ${new URL(url).host}; location / { proxy_pass ${node}; } }`;
+  const http = `http { access_log off; ${temporary} gzip on; gzip_types *; ${site} }`;
+  writeFileSync(`${directory}/nginx.conf`, `daemon off; master_process off; pid nginx.pid; events {} ${http}`);
+  const nginx = start("nginx", ["-p", directory, "-e", "nginx.log", "-c", "nginx.conf"], { PATH: `${process.env.PATH}:/usr/sbin` });
+  while (!(await fetch(url).catch(() => false))) {
+    if (nginx.exitCode !== null) throw new Error(`nginx ended with ${nginx.exitCode}`);
+    await sleep(50);
+  }
+  return url;
+}
+
 async function startCluster() {
   const words = ["dev", "--nodes", "3", "--port", process.env.PORT ?? "17520"];
   const dev = start(process.env.RINGFORT_BINARY ?? "ringfort", words, { RINGFORT_CORS_ORIGINS: base });
@@ -55,9 +72,12 @@ async function startCluster() {
   for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
   const rows = [...Array(1100).keys()].map((n) => `{"id":"${String(n).padStart(4, "0")}","n":${n}}\n`);
   await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
+  await db.request("PUT", "/v1/buckets/many/indexes/n", { field: "/n", type: "number" });
+  await db.request("PUT", "/v1/buckets/map", { kind: "map", fields: { balance: "strong" } });
   const slow = await relay(urls[0], (client, piece) => setTimeout(() => client.write(piece), 900));
   const lossy = await relay(urls[0], (client) => client.destroy());
-  return { setup: { urls, token, slow, lossy, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
+  const nginx = await startNginx(urls[1]);
+  return { setup: { urls, token, slow, lossy, nginx, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
 }
 
 try {
