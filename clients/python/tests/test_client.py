@@ -1,32 +1,21 @@
 """The client against three real nodes. Relays in front of them make one slow, or lose its answers."""
 
-import json
 import os
 import queue
-import select
 import signal
 import socket
 import subprocess
-import tempfile
 import threading
-import time
-import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from unittest import mock
 
+from support import ClusterCase, Relay, until
+
 import ringfort
 from ringfort.nodes import may_follow
-
-
-def until(holds):
-    deadline = time.monotonic() + 60
-    while not (found := holds()):
-        assert time.monotonic() < deadline, "waited in vain"
-        time.sleep(0.02)
-    return found
 
 
 def ranked(db):
@@ -35,72 +24,10 @@ def ranked(db):
     return db.nodes
 
 
-class Relay:
-    """Passes connections on to a node. It cuts the connection in place of the next `lose` answers to writes
-    that contain `writes_with`, and in place of passing on a request that contains `refuse`."""
-
-    def __init__(self, url, delay=0.0):
-        self.port, self.delay, self.lose, self.writes, self.reads = int(url.rsplit(":", 1)[1]), delay, 0, 0, 0
-        self.on_loss, self.writes_with, self.refuse = lambda: None, b"", None
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
-        threading.Thread(target=self.accept, daemon=True).start()
-
-    def accept(self):
-        while True:
-            threading.Thread(target=self.relay, args=(self.listener.accept()[0],), daemon=True).start()
-
-    def relay(self, client):
-        with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.port)) as node:
-            is_write = False
-            while data := (ready := select.select([client, node], [], [])[0][0]).recv(65536):
-                if ready is client and b" HTTP/1.1\r\n" in data:
-                    if self.refuse and self.refuse in data:
-                        return
-                    is_write = not data.startswith(b"GET") and self.writes_with in data
-                    self.writes += is_write
-                    self.reads += data.startswith(b"GET /v1/kv/")
-                    time.sleep(self.delay)
-                elif ready is node and is_write and self.lose:
-                    self.lose -= 1
-                    self.on_loss()
-                    return
-                (node if ready is client else client).sendall(data)
-
-
-class ClientTest(unittest.TestCase):
+class ClientTest(ClusterCase):
     """The tests share a cluster and run in the order of their names. The last one kills a node."""
 
-    @classmethod
-    def setUpClass(cls):
-        directory = cls.enterClassContext(tempfile.TemporaryDirectory())
-        port = os.environ.get("PORT", "17480")
-        words = [os.environ.get("RINGFORT_BINARY", "ringfort"), "dev", "--json", "--nodes", "3", "--port", port]
-        dev = cls.enterClassContext(subprocess.Popen(words, cwd=directory, stdout=subprocess.PIPE, text=True))
-        cls.addClassCleanup(dev.terminate)
-        text = ""
-        while True:
-            text += (line := dev.stdout.readline())
-            with suppress(ValueError):
-                cls.dev = json.loads(text)
-                break
-            assert line, "ringfort dev has ended"
-        cls.urls, cls.token = cls.dev["endpoints"], cls.dev["admin_token"]
-        cls.db = cls.enterClassContext(ringfort.Client(cls.urls, cls.token))
-        for kind in ("lww", "strong", "map", "register", "siblings"):
-            cls.db.create_bucket(kind, kind)
-        # Each node must know the buckets before a test picks one.
-        for url in cls.urls:
-            with ringfort.Client(url, cls.token, discover=False) as one:
-                until(lambda one=one: len(one.request("GET", "/v1/buckets").json()["buckets"]) == 5)
-
-    def setUp(self):
-        signal.signal(signal.SIGALRM, lambda *_: self.fail("the test hangs"))
-        signal.alarm(100)
-        self.addCleanup(signal.alarm, 0)
-
-    def client(self, urls, **options):
-        return self.enterContext(ringfort.Client(urls, self.token, **options))
+    nodes = "3"
 
     def test_any_key_and_value_comes_back_from_get_and_scan(self):
         rows = {"k/a b+c?#%": {"é": [1]}, "k/../x": "text", b"k/\xff": b"\x00\xff", "k/\u2028": "12", "k/0": None}

@@ -1,10 +1,13 @@
 """Client for Ringfort. Begin with `Client`."""
 
+from .cache import Cache
 from .client import Client, Document
 from .errors import ConditionFailed, Error, Fenced, HeldByOther, Refused, Siblings, Unavailable, UnknownOutcome
-from .program import Held, Program, Run
+from .held import Held
+from .presence import Presence, Present
+from .program import Program, Run
 from .values import Entry
-from .watch import Cache, Event
+from .watch import Event
 
 __all__ = [
     "Cache",
@@ -17,6 +20,8 @@ __all__ = [
     "Fenced",
     "Held",
     "HeldByOther",
+    "Presence",
+    "Present",
     "Program",
     "Refused",
     "Run",

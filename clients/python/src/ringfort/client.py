@@ -9,15 +9,23 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from types import EllipsisType
 from typing import Any, Self
 
 import httpx
 
+from . import reads
+from .answers import strong
+from .cache import Cache
 from .errors import ConditionFailed, Error, Refused, Unavailable, UnknownOutcome
-from .nodes import Nodes, Query, Retry
+from .nodes import Nodes, Retry
+from .presence import Presence, Present, present_ids
+from .process import this_process
 from .program import Program
-from .values import Entry, Key, encode, entry_of, key_in, path_of, value_in, value_of
-from .watch import Cache, Event, follow
+from .topics import message_ids, messages
+from .urls import Key, Query, Term, as_bytes, duration, instant, path_of, spelled
+from .values import Entry, encode, value_of
+from .watch import Event, follow
 
 log = logging.getLogger("ringfort")
 
@@ -32,7 +40,7 @@ class Document:
 
 
 class Client:
-    """A connection to a cluster. Threads may share it. All times are in seconds.
+    """A connection to a cluster. Threads and forked children may share it. All times are in seconds.
 
     `url` names one node or several; the client finds the others unless `discover` is false. The defaults come from
     RINGFORT_URL, RINGFORT_TOKEN and RINGFORT_CA. `timeout` limits all tries of one request together.
@@ -77,13 +85,18 @@ class Client:
         merged.update(headers)
         return self._nodes.send(method, path, retry, query=query, headers=merged, body=body)
 
+    def _write(
+        self, method: str, path: str, retry: Retry, value: Any, headers: dict[str, str], query: Query | None = None
+    ) -> dict[str, Any]:
+        body, kind = encode(value)
+        return self._nodes.ask(method, path, retry, query=query, headers=headers | kind, body=body)
+
     def create_bucket(self, name: str, kind: str = "lww", **options: Any) -> None:
         """Creates a bucket, or changes its options, such as `ttl="7d"`."""
-        self.request("PUT", path_of("buckets", name), {"kind": kind, **options}, repeat=True)
+        self._write("PUT", path_of("buckets", name), "repeat", {"kind": kind, **options}, write_headers())
 
     def get(self, bucket: str, key: Key) -> Entry | None:
-        response = self._find(path_of("kv", bucket, key), "no_such_key")
-        return entry_of(key, response) if response else None
+        return reads.get(self._nodes, bucket, key)
 
     def put(
         self,
@@ -96,18 +109,16 @@ class Client:
         if_absent: bool = False,
     ) -> None:
         """Stores bytes, text, or anything else as JSON. The conditions need a `strong` bucket."""
-        body, headers = encode(value)
-        headers |= write_headers(if_match) | ({"If-None-Match": "*"} if if_absent else {})
-        query = {"ttl": duration(ttl)}
-        self._nodes.send("PUT", path_of("kv", bucket, key), "repeat", query=query, headers=headers, body=body)
+        headers = write_headers(if_match) | ({"If-None-Match": "*"} if if_absent else {})
+        self._write("PUT", path_of("kv", bucket, key), "repeat", value, headers, {"ttl": duration(ttl)})
 
     def delete(self, bucket: str, key: Key, *, if_match: str | None = None) -> None:
-        self.request("DELETE", path_of("kv", bucket, key), headers=write_headers(if_match), repeat=True)
+        self._nodes.ask("DELETE", path_of("kv", bucket, key), "repeat", headers=write_headers(if_match))
 
     def patch(self, bucket: str, key: Key, operations: dict[str, Any], *, strong: bool = False) -> None:
         """Changes fields in a `map` bucket. A repeated `add` could count twice in a merged field, so a patch in doubt is
         sent again only if you say that its fields are `strong`."""
-        self.request("PATCH", path_of("kv", bucket, key), operations, headers=write_headers(), repeat=strong)
+        self._write("PATCH", path_of("kv", bucket, key), "repeat" if strong else "once", operations, write_headers())
 
     def update(self, bucket: str, key: Key, change: Callable[[Any], Any], default: Any = None) -> Any:
         """Compare-and-set in a `strong` bucket: stores and returns `change(value)`, or `change(default)` for an absent
@@ -135,68 +146,98 @@ class Client:
         self,
         bucket: str,
         index: str,
-        equals: str | float | None = None,
+        equals: Term | EllipsisType | None = ...,
         *,
         starts: str | None = None,
-        start: str | float | None = None,
-        before: str | float | None = None,
+        start: Term | None = None,
+        before: Term | None = None,
         prefix: Key = "",
         reverse: bool = False,
     ) -> Iterator[Entry]:
         """The keys whose indexed field equals a value, starts with a text, or lies in a range."""
-        query = {"index": index, "equals": equals, "starts": starts, "from": start, "before": before, "prefix": prefix}
-        return self._pages(bucket, query, reverse)
+        if equals is None and starts is None and start is None and before is None:
+            raise ValueError("no index holds None; leave out `equals` to get all keys of the index")
+        terms = {"equals": None if equals is ... else equals, "starts": starts, "from": start, "before": before}
+        return self._pages(bucket, {"index": index, "prefix": prefix, **terms}, reverse)
 
-    def _pages(self, bucket: str, query: Query, reverse: bool) -> Iterator[Entry]:
-        query = {**query, "values": "true", "reverse": "true" if reverse else None}
-        while True:
-            page = self.request("GET", path_of("kv", bucket), query=query).json()
-            for row in page["keys"]:
-                yield Entry(key_in(row), row["etag"], tuple(map(value_in, row.get("siblings") or [row])))
-            if not (after := key_in(page, "next")):
-                return
-            query = {**query, "after": after}
+    def _pages(self, bucket: str, terms: Mapping[str, object], reverse: bool) -> Iterator[Entry]:
+        query = {name: spelled(term) for name, term in terms.items() if term is not None}
+        return reads.entries(self._nodes, bucket, {**query, "reverse": True if reverse else None})
 
-    def watch(self, bucket: str, prefix: Key = "") -> Iterator[Event]:
+    def watch(self, bucket: str, prefix: Key = "", *, values: bool = False) -> Iterator[Event]:
         """Each changed key, for ever. It begins with `reset`, and moves to another node by itself. Only the first
-        connection has the `timeout`."""
-        return follow(self._nodes, bucket, prefix)
+        connection has the `timeout`. With `values`, a `put` whose value has expired meanwhile comes as a `delete`."""
+        return follow(self._nodes, bucket, spelled("" if prefix is None else prefix), values)
 
-    def cache(self, bucket: str, prefix: str = "", size: int = 10_000) -> Cache:
+    def publish(self, bucket: str, topic: str, value: Any, *, ttl: float | None = None) -> str:
+        """Appends a message to a topic, which is a prefix in a bucket. Returns its key."""
+        headers = {"Idempotency-Key": message_ids.get().next()}
+        query: Query = {"prefix": as_bytes(topic), "ttl": duration(ttl)}
+        return str(self._write("POST", path_of("kv", bucket), "repeat", value, headers, query)["key"])
+
+    def subscribe(self, bucket: str, topic: str) -> Iterator[Entry]:
+        """Each message of a topic once, unless it has expired: first those that are stored, then new ones, also those
+        that came during an outage."""
+        return messages(self._nodes, bucket, as_bytes(topic))
+
+    def arrive(
+        self,
+        bucket: str,
+        id: str,
+        value: Any = None,
+        *,
+        ttl: float = 90,
+        on_error: Callable[[Error], object] | None = None,
+    ) -> Presence:
+        """Arrives, and renews three times per `ttl` until `leave`. `on_error` hears of failed renewals in place of the
+        log; the next one follows anyway."""
+        return Presence(self._nodes, bucket, id, value, ttl, on_error)
+
+    def present(self, bucket: str, prefix: str = "") -> Iterator[Present]:
+        """The ids that are present, in byte order. `watch` tells of arrivals and departures."""
+        return present_ids(self._nodes, bucket, as_bytes(prefix))
+
+    def cache(self, bucket: str, prefix: Key = "", size: int = 10_000) -> Cache:
         """Keeps the `size` last used keys in memory, and drops each when it changes or expires."""
-        return Cache(self._nodes, lambda key: self.get(bucket, key), bucket, prefix, size)
+        return Cache(self._nodes, bucket, prefix, size)
 
     def cached(self, bucket: str, id: Key, compute: Callable[[], Any], of: Iterable[str] = ()) -> Any:
         """A result that the cluster keeps until one of the keys `of` (each `BUCKET/KEY`) changes. One caller computes a
         missing one, and the others wait. Read those keys inside `compute`."""
-        path, sources = path_of("cache", bucket, id), {"of": list(of)}
+        if isinstance(of, str | bytes):
+            raise TypeError('`of` is a list of sources, such as ["prices/EDDF"]')
+        path, sources, process = path_of("cache", bucket, id), {"of": list(of)}, this_process()
         try:
-            return value_of(self._nodes.send("GET", path, "safe", query={**sources, "wait": "35s"}, wait=35))
+            hit = self._nodes.send("GET", path, "safe", query={**sources, "wait": "35s"}, wait=35)
+            return value_of(reads.tagged(hit))
         except Refused as miss:
             if miss.code != "cache_miss":
                 raise
             ticket = miss.problem.get("ticket")
         if not ticket:  # this token may not write
             return compute()
-        headers = {"Ringfort-Ticket": ticket}
+        headers, is_stored = {"Ringfort-Ticket": ticket}, False
         try:
             result = compute()
-        except Exception:
-            with suppress(Error):
-                self.request("DELETE", path, query=sources, headers=headers)
-            raise
-        body, kind = encode(result)
-        # If a source has changed meanwhile or the cluster is away, the next caller computes again.
-        try:
-            self._nodes.send("PUT", path, "repeat", query=sources, headers=headers | kind, body=body)
-        except (Unavailable, UnknownOutcome, Refused) as error:
-            if isinstance(error, Refused) and error.code != "sources_changed":
-                raise
-        return result
+            # If the cluster is away or a source has changed meanwhile, the next caller computes again.
+            if this_process() == process:
+                try:
+                    self._write("PUT", path, "repeat", result, headers, sources)
+                    is_stored = True
+                except (Unavailable, UnknownOutcome, Refused) as error:
+                    if isinstance(error, Refused) and error.code != "sources_changed":
+                        raise
+            return result
+        finally:
+            if not is_stored and this_process() == process:
+                # Briefly, because the ticket also ends by itself.
+                with suppress(Error):
+                    within = min(self._nodes.timeout, 5)
+                    self._nodes.send("DELETE", path, "safe", query=sources, headers=headers, within=within)
 
     def document(self, name: str, at: datetime | None = None) -> Document | None:
         """The version that holds now, or at that time."""
-        response = self._find(path_of("documents", name), "no_version", {"at": instant(at)})
+        response = reads.look_up(self._nodes, path_of("documents", name), "no_version", {"at": instant(at)})
         if not response:
             return None
         headers = response.headers
@@ -205,10 +246,11 @@ class Client:
 
     def put_document(self, name: str, value: Any, since: datetime | None = None, if_match: int | None = None) -> int:
         """Adds a version that holds from now or from `since`, and returns its number."""
-        headers = {} if if_match is None else {"If-Match": f'"{if_match}"'}
+        headers = {} if if_match is None else write_headers(f'"{if_match}"')
         path, query = path_of("documents", name), {"from": instant(since)}
         # Without a condition, a late repeat could replace a version that somebody else has added meanwhile.
-        return int(self.request("PUT", path, value, query=query, headers=headers, repeat=bool(headers)).json()["version"])
+        retry: Retry = "repeat" if headers else "once"
+        return int(self._write("PUT", path, retry, value, headers, query)["version"])
 
     def program(self, name: str, url: str | None = None, patience: float = 10) -> Program:
         """Starts a heartbeat. After `patience` without one, others may take this program's ids and runs."""
@@ -221,31 +263,27 @@ class Client:
         query = {"wait": duration(wait), "lease": duration(lease)}
         while True:
             try:
-                got = self._nodes.send("POST", path_of("sinks", sink, "next"), "safe", query=query, wait=wait).json()
+                got = self._nodes.ask("POST", path_of("sinks", sink, "next"), "safe", query=query, wait=wait)
             except Unavailable as error:
-                if not follow or self._nodes.http.is_closed:
+                if not follow or self._nodes.is_closed:
                     raise
                 log.warning("the sink %s is out of reach: %s", sink, error)
+                self._nodes.pause_after(error)
                 continue
             if got["batch"]:
+                process = this_process()
                 yield got["events"]
+                if this_process() != process:
+                    continue  # only the parent knows whether it has finished its batch
                 try:
-                    self.request("POST", path_of("sinks", sink, "done"), {"batch": got["batch"]}, repeat=True)
+                    self._write("POST", path_of("sinks", sink, "done"), "repeat", {"batch": got["batch"]}, write_headers())
                 except Error as error:
                     log.info("a batch of %s will come again: %s", sink, error)
             elif not follow:
                 return
 
-    def _find(self, path: str, absent: str, query: Query | None = None) -> httpx.Response | None:
-        try:
-            return self.request("GET", path, query=query)
-        except Refused as refused:
-            if refused.code == absent:
-                return None
-            raise
-
     def close(self) -> None:
-        self._nodes.http.close()
+        self._nodes.close()
 
     def __enter__(self) -> Self:
         return self
@@ -255,14 +293,4 @@ class Client:
 
 
 def write_headers(if_match: str | None = None) -> dict[str, str]:
-    return {"Idempotency-Key": str(uuid.uuid4())} | ({} if if_match is None else {"If-Match": if_match})
-
-
-def duration(seconds: float | None) -> str | None:
-    return None if seconds is None else f"{round(seconds * 1000)}ms"
-
-
-def instant(at: datetime | None) -> str | None:
-    if at and not at.tzinfo:
-        raise ValueError("a time needs its zone, as in datetime.now(UTC)")
-    return at.isoformat(timespec="milliseconds") if at else None
+    return {"Idempotency-Key": str(uuid.uuid4())} | ({} if if_match is None else {"If-Match": strong(if_match)})

@@ -4,9 +4,14 @@ from typing import Any
 
 import httpx
 
+from .answers import object_in
+
 
 class Error(Exception):
     """The base of all errors of this package."""
+
+    retry_after: float = 0
+    """For how many more seconds the nodes had asked for a pause when the request gave up."""
 
 
 class Unavailable(Error):
@@ -42,14 +47,18 @@ class Fenced(Refused):
 
 
 class HeldByOther(Refused):
-    """Another program holds the id. `holder` is its URL, or its name if it gave none."""
+    """Another program, or another hold of this one, has the id. `holder` is that program's URL, or else its name."""
 
     holder = ""
 
 
+def fenced(detail: str) -> Fenced:
+    return Fenced(409, {"code": "fenced", "detail": detail})
+
+
 def refusal(response: httpx.Response) -> Refused:
     is_problem = response.headers.get("Content-Type") == "application/problem+json"
-    problem = response.json() if is_problem else {"detail": response.text[:200]}
+    problem = (object_in(response.content) if is_problem else None) or {"detail": response.text[:200]}
     if response.has_redirect_location:
         problem = {"detail": f"the server redirects to {response.headers['Location']}; use that address"}
     if problem.get("code") == "held":

@@ -5,21 +5,21 @@ import re
 import ssl
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Literal
-from urllib.parse import urlencode
+from typing import Any, Literal
 
 import httpx
 
-from .errors import Refused, Unavailable, UnknownOutcome, refusal
+from .answers import object_in, read, retry_after
+from .errors import Error, Refused, Unavailable, UnknownOutcome, refusal
+from .process import PerProcess
+from .urls import Query, query_string
 
 Retry = Literal["safe", "repeat", "once"]
 """`safe` is a read, or a request such as a heartbeat that does no harm if it takes effect unnoticed. `repeat` is a write
 that takes effect once however often it is sent. `once` is any other write."""
-
-Query = Mapping[str, str | bytes | float | list[str] | None]
 
 RANK_EVERY_S = 30.0
 PROBE_S = 1.0
@@ -34,13 +34,28 @@ def is_loopback(url: str) -> bool:
     return httpx.URL(url).host in ("127.0.0.1", "localhost", "::1")
 
 
-def trusting(ca: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cadata=Path(ca).read_text(encoding="utf-8-sig"))
-
-
 def may_follow(url: str, named_by: str) -> bool:
     """The token goes to each node, so it may not leave this machine unencrypted."""
     return is_loopback(named_by) if is_loopback(url) else url.startswith("https://")
+
+
+class Local:
+    """What a process cannot share with a forked child."""
+
+    def __init__(self, token: str, ca: str | None) -> None:
+        self.token = token
+        self.trust = httpx.create_ssl_context() if ca is None else ssl.create_default_context(cadata=ca)
+        self.http = self.connect()
+        self.lock = threading.Lock()
+
+    def connect(self) -> httpx.Client:
+        return httpx.Client(
+            headers={"Authorization": f"Bearer {self.token}"},
+            verify=self.trust,
+            limits=httpx.Limits(max_connections=None),
+            # HTTP_PROXY must not carry the token for a local node to another machine.
+            mounts={f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")},
+        )
 
 
 class Nodes:
@@ -50,27 +65,42 @@ class Nodes:
             raise ValueError(f"give the URL of a node, such as https://n1.example:7480, not {urls!r}")
         if not re.fullmatch(r"[!-~]+", token):
             raise ValueError("a token is one line of ASCII without spaces")
-        self.timeout, self.discover = timeout, discover
-        self.http = httpx.Client(
-            headers={"Authorization": f"Bearer {token}"},
-            verify=trusting(ca) if ca else True,
-            limits=httpx.Limits(max_connections=None),
-            # HTTP_PROXY must not carry the token for a local node to another machine.
-            mounts={f"all://{host}": None for host in ("127.0.0.1", "localhost", "[::1]")},
-        )
+        self.timeout, self.discover, self.is_closed = timeout, discover, False
+        certificates = Path(ca).read_text(encoding="utf-8-sig") if ca else None
+        self.local = PerProcess(lambda: Local(token, certificates))
+        self.local.get()  # a wrong certificate fails here, and not in the first request
         self.order = list(self.seeds)
         """The best node first. Threads replace the list, and never change it."""
-        self.lock = threading.Lock()
         self.rank_at = 0.0
 
-    def best(self) -> str:
+    @property
+    def http(self) -> httpx.Client:
+        return self.local.get().http
+
+    @property
+    def lock(self) -> threading.Lock:
+        return self.local.get().lock
+
+    def connect(self) -> httpx.Client:
+        """Connections that the caller shares with nobody, and has to close."""
+        return self.local.get().connect()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.http.close()
+
+    def ranked(self) -> list[str]:
         with self.lock:
-            if self.http.is_closed:
-                raise Unavailable("the client is closed")
             if time.monotonic() >= self.rank_at:
                 self.rank_at = time.monotonic() + RANK_EVERY_S
                 threading.Thread(target=self.rank, daemon=True).start()
-            return self.order[0]
+            return self.order
+
+    def pause_after(self, error: Error) -> None:
+        """For a loop that sends its request anew."""
+        until = time.monotonic() + max(error.retry_after, 0.1)
+        while not self.is_closed and time.monotonic() < until:
+            time.sleep(0.05)
 
     def demote(self, url: str, others: Iterable[str] = ()) -> None:
         named = [other for other in others if self.discover and other and may_follow(other, url)]
@@ -117,19 +147,29 @@ class Nodes:
         body: bytes | None = None,
         wait: float = 0,
         each: float = 5,
+        within: float | None = None,
+        is_over: Callable[[], bool] = lambda: False,
     ) -> httpx.Response:
-        """Tries node after node for `timeout` seconds, each for `each`. A long poll gets `wait` on top of both."""
-        target, headers = path + query_string(query), httpx.Headers(headers)
-        deadline, is_in_doubt, tries = time.monotonic() + self.timeout + wait, False, 0
+        """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both."""
+        target, headers, tries = path + query_string(query), httpx.Headers(headers), Tries(self)
+        deadline, is_in_doubt, failures = time.monotonic() + (within or self.timeout) + wait, False, 0
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        url = self.ranked()[0]
         while True:
-            url, began = self.best(), time.monotonic()
+            began = time.monotonic()
             limit = max(0.6, min(each, deadline - began - wait))  # a node works on for 0.5 s after a client hangs up
             failure: Exception
             try:
                 timeout = httpx.Timeout(limit + wait, connect=min(limit, 2))
-                response = self.http.request(method, url + target, headers=headers, content=body, timeout=timeout)
+                request = self.http.build_request(method, url + target, headers=headers, content=body, timeout=timeout)
+                response = read(self.http.send(request, stream=True), began)
             except httpx.TransportError as error:
                 failure, may_apply = error, not isinstance(error, NOT_SENT)
+            except RuntimeError as error:
+                if not self.is_closed:
+                    raise
+                failure, may_apply = error, False  # httpx sends nothing after another thread has closed it
             else:
                 if "Ringfort-Nodes" in response.headers:
                     self.demote(url, response.headers.get_list("Ringfort-Nodes", split_commas=True))
@@ -147,24 +187,60 @@ class Nodes:
                         raise UnknownOutcome(f"{method} {path}: a repeat was refused with {refused}") from refused
                     raise refused
                 may_apply = could_apply(refused)
+                tries.heed(url, response)
             self.demote(url)
             if may_apply and retry != "safe" and not is_in_doubt:
                 is_in_doubt, deadline = True, began if retry == "once" else min(deadline, began + REPEAT_WITHIN_S)
-            tries += 1
-            pause = random.uniform(0.5, 1) * min(0.05 * tries, 1) if tries >= len(self.order) else 0
+            failures += 1
+            pause = random.uniform(0.5, 1) * min(0.05 * failures, 1) if failures >= len(self.order) else 0
             time.sleep(max(0, min(pause, deadline - time.monotonic())))
-            # After the pause, because the process may have stood still for long.
-            if time.monotonic() >= deadline or self.http.is_closed:
+            if (next_url := tries.next(deadline, is_over)) is None:
                 kind = UnknownOutcome if is_in_doubt else Unavailable
-                raise kind(f"{method} {path}: the last try, at {url}, ended with: {failure}") from failure
+                raise tries.give_up(kind, f"{method} {path}: the last try, at {url}, ended with", failure)
+            url = next_url
+
+    def ask(self, method: str, path: str, retry: Retry, **options: Any) -> dict[str, Any]:
+        """As `send`, for a route that answers with a JSON object or with 204."""
+        return document_of(self.send(method, path, retry, **options), retry)
+
+
+class Tries:
+    """The nodes that have asked one request to wait. Other requests go on, because the reason may be one key or token."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.not_before: dict[str, float] = {}
+
+    def heed(self, url: str, response: httpx.Response) -> None:
+        self.not_before[url] = time.monotonic() + retry_after(response)
+
+    def next(self, deadline: float, is_over: Callable[[], bool]) -> str | None:
+        """Waits for the best node that may be asked. None if the time is over first."""
+        # The deadline comes after each pause, because the process may have stood still for long.
+        while (now := time.monotonic()) < deadline and not self.nodes.is_closed and not is_over():
+            for url in self.nodes.ranked():
+                if self.not_before.get(url, now) <= now:
+                    return url
+            time.sleep(0.05)
+        return None
+
+    def give_up(self, kind: type[Error], what: str, failure: Exception | str) -> Error:
+        now = time.monotonic()
+        error = kind(f"{what}: {failure}" + ("; the client is closed" if self.nodes.is_closed else ""))
+        error.retry_after = max(0, min(self.not_before.get(url, now) for url in self.nodes.order) - now)
+        error.__cause__ = failure if isinstance(failure, Exception) else None
+        return error
+
+
+def document_of(response: httpx.Response, retry: Retry) -> dict[str, Any]:
+    """An answer that is not a node's, such as a proxy's sign-in page, is no success."""
+    if (found := {} if response.status_code == 204 else object_in(response.content)) is None:
+        kind = Unavailable if retry == "safe" else UnknownOutcome
+        raise kind(f"the answer from {response.url} is no JSON object: {response.text[:200]!r}")
+    return found
 
 
 def could_apply(refused: Refused) -> bool:
     outcome = refused.problem.get("outcome")
     # A proxy's 503 has no code, and promises nothing.
     return outcome == "unknown" or (outcome is None and not (refused.code and refused.status in NOT_NOW))
-
-
-def query_string(query: Query | None) -> str:
-    given = {name: value for name, value in (query or {}).items() if value is not None}
-    return f"?{text}" if (text := urlencode(given, doseq=True)) else ""

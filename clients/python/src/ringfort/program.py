@@ -8,27 +8,28 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, Self
 
-from .errors import Error, Fenced, Refused, Unavailable, UnknownOutcome
-from .nodes import Nodes
-from .values import Key, encode, path_of, value_of
+from .errors import Error, Refused, Unavailable, UnknownOutcome, fenced
+from .held import Held, Holds
+from .nodes import Nodes, document_of
+from .process import this_process
+from .urls import Key, duration, path_of
+from .values import encode
 
 log = logging.getLogger("ringfort")
 
 
-def fenced(detail: str) -> Fenced:
-    return Fenced(409, {"code": "fenced", "detail": detail})
-
-
 class Program:
+    """It stays with the process that began it. In a forked child it has no life, and holds nothing."""
+
     def __init__(self, nodes: Nodes, name: str, url: str | None, patience: float) -> None:
         self._nodes, self._name, self._url, self._patience = nodes, name, url, patience
-        self._closed = threading.Event()
+        self._process, self._closed = this_process(), threading.Event()
+        self._holds = Holds(url or name)
         self._runs: dict[str, Run] = {}
         self._turns: dict[str, threading.Lock] = {}
         self._fences: dict[str, int] = {}  # by task, from the last heartbeat
         self._unreported: dict[str, dict[str, Any]] = {}
-        self.life: str | None = None
-        """The id of this process in the cluster. It changes when others have taken over its ids."""
+        self._life: str | None = None
         # A predecessor of the same name, such as this program before a crash, keeps the name for its patience.
         deadline = time.monotonic() + patience + nodes.timeout
         while self.life is None:
@@ -37,40 +38,59 @@ class Program:
             except (Refused, UnknownOutcome) as error:
                 if time.monotonic() > deadline or (isinstance(error, Refused) and error.code != "name_taken"):
                     raise
-                time.sleep(0.5)
+                time.sleep(max(0.5, min(error.retry_after, deadline - time.monotonic())))
         threading.Thread(target=self._keep_beating, daemon=True).start()
 
+    @property
+    def life(self) -> str | None:
+        """The id of this process in the cluster. It changes when others have taken over its ids."""
+        return self._life if this_process() == self._process else None
+
+    def _is_over(self) -> bool:
+        return self._closed.is_set() or self._nodes.is_closed
+
     def _beat(self) -> None:
-        body, _ = encode({"life": self.life, "url": self._url, "patience": f"{round(self._patience * 1000)}ms"})
+        body, _ = encode({"life": self.life, "url": self._url, "patience": duration(self._patience)})
         path, sent = path_of("programs", self._name), time.monotonic()
         # A frozen node must not use up the patience.
-        lease = self._nodes.send("PUT", path, "safe", body=body, each=self._patience / 5).json()
-        self.life, self._fences = lease["life"], dict(lease["fences"])
+        lease = self._nodes.ask("PUT", path, "safe", body=body, each=self._patience / 5, is_over=self._is_over)
+        self._life, self._fences = lease["life"], dict(lease["fences"])
         for task, run in list(self._runs.items()):
             if lease["fences"].get(task) == run.fence:
                 run.good_until = max(run.good_until, sent + lease["good_for_ms"] / 1000)
 
     def _keep_beating(self) -> None:
-        while not self._closed.wait(self._patience / 4) and not self._nodes.http.is_closed:
+        pause = 0.0
+        while not self._closed.wait(max(pause, self._patience / 4)) and not self._nodes.is_closed:
             try:
+                pause = 0
                 self._beat()
             except Error as error:
-                log.warning("the heartbeat of %s failed: %s", self._name, error)
+                pause = error.retry_after
+                if not self._is_over():
+                    log.warning("the heartbeat of %s failed: %s", self._name, error)
                 if isinstance(error, Refused) and error.code in ("life_over", "name_taken"):
-                    self.life = None
+                    self._life = None
+
+    def _check_process(self) -> None:
+        if this_process() != self._process:
+            raise Unavailable(f"{self._name} belongs to the parent process; begin a program with another name here")
 
     def _living(self) -> str:
         if (life := self.life) is None:
             raise Unavailable(f"{self._name} has lost its ids, and not yet begun a new life")
         return life
 
-    def hold(self, register: str, id: Key) -> "Held":
+    def hold(self, register: str, id: Key) -> Held:
         """Takes an id, or raises `HeldByOther`. Use the result in a `with`, or call its `release`."""
-        return Held(self._nodes, self, path_of("register", register, id), self._living())
+        self._check_process()
+        path, life = path_of("register", register, id), self._living()
+        return Held(self._nodes, self._holds, path, life, lambda: self.life == life, self._is_over)
 
     @contextmanager
     def take(self, task: str) -> Iterator["Run"]:
         """Waits until this program gets a run, also through outages. An exception in the block fails the try."""
+        self._check_process()
         with self._turns.setdefault(task, threading.Lock()):
             yield from self._run(task)
 
@@ -91,7 +111,7 @@ class Program:
 
     def _wait_for(self, task: str) -> "Run":
         """Heartbeats renew each try that this program has, also one that it has not heard of or could not end."""
-        while not self._closed.is_set() and not self._nodes.http.is_closed:
+        while not self._is_over():
             try:
                 if task in self._unreported:
                     self._report(task)
@@ -100,20 +120,22 @@ class Program:
                     taken = self._nodes.send("POST", path_of("tasks", task, "take"), "safe", query=query, wait=5)
                     if taken.status_code != 200:
                         continue
-                    fence = taken.json()["fence"]
+                    fence = document_of(taken, "safe")["fence"]
                 # The lease of a take counts from an unknown moment of its wait.
                 sent, (body, _) = time.monotonic(), encode({"fence": fence})
-                return Run(self._nodes.send("POST", path_of("tasks", task, "beat"), "safe", body=body).json(), sent)
+                return Run(self._nodes.ask("POST", path_of("tasks", task, "beat"), "safe", body=body), sent)
             except Error as error:
                 if isinstance(error, Refused) and error.code not in ("fenced", "life_over", "name_taken"):
                     raise
-                time.sleep(0.1)
+                self._closed.wait(max(0.1, error.retry_after))
         raise Unavailable(f"{self._name} is closed")
 
     def _report(self, task: str) -> None:
+        if this_process() != self._process:
+            return  # a forked child has left the block, and the parent's run goes on
         body, _ = encode(self._unreported[task])
         try:
-            self._nodes.send("POST", path_of("tasks", task, "done"), "repeat", body=body)
+            self._nodes.ask("POST", path_of("tasks", task, "done"), "repeat", body=body)
         except Refused:
             del self._unreported[task]
             raise
@@ -121,7 +143,8 @@ class Program:
 
     def close(self) -> None:
         """Ends the heartbeat. What this program still holds is free after its patience."""
-        self._closed.set()
+        if this_process() == self._process:
+            self._closed.set()
 
     def __enter__(self) -> Self:
         return self
@@ -138,54 +161,12 @@ class Run:
         self.fence: int = lease["fence"]
         self.try_number: int = lease["try"]
         self.note = ""
+        self._process = this_process()
         self.good_until: float = asked + lease["good_for_ms"] / 1000
 
     def check(self) -> None:
         """Raises `Fenced` once another worker may have this run. Call it between steps of long work."""
+        if this_process() != self._process:
+            raise fenced("the run belongs to the parent process")
         if time.monotonic() >= self.good_until:
             raise fenced(f"the lease of fence {self.fence} has run out")
-
-
-class Held:
-    """An id of a register, with its last saved `state`. One thread at a time may use it."""
-
-    def __init__(self, nodes: Nodes, program: Program, path: str, life: str) -> None:
-        self._nodes, self._program, self._path, self._life = nodes, program, path, life
-        # A repeated take gets the same fence, also after `UnknownOutcome`.
-        taken = nodes.send("POST", path, "repeat", query={"as": life})
-        self.fence = int(taken.headers["Ringfort-Fence"])
-        self.state: Any = value_of(taken) if taken.content else None
-        self._etag: str | None = taken.headers["ETag"]
-
-    @property
-    def is_valid(self) -> bool:
-        """False after a release, a lost life, or a save that was refused or is in doubt. Then hold the id anew."""
-        return self._etag is not None and self._program.life == self._life
-
-    def save(self, state: Any) -> None:
-        """Raises `Fenced` if another program has taken the id."""
-        if self._etag is None:
-            raise fenced("the id was released, or an earlier save failed; hold it again")
-        body, headers = encode(state)
-        headers |= {"Ringfort-Fence": str(self.fence), "If-Match": self._etag}
-        try:
-            self._etag = self._nodes.send("PUT", self._path, "repeat", headers=headers, body=body).json()["etag"]
-        except (Refused, UnknownOutcome):
-            self._etag = None
-            raise
-        self.state = state
-
-    def release(self) -> None:
-        """Frees the id and keeps its state."""
-        self._etag = None
-        try:
-            self._nodes.send("DELETE", self._path, "repeat", headers={"Ringfort-Fence": str(self.fence)})
-        except Error as error:
-            if not isinstance(error, Fenced) and not isinstance(error.__cause__, Fenced):
-                raise
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.release()

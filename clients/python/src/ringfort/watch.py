@@ -1,23 +1,22 @@
-"""The stream of a bucket's changes, and a cache in memory that follows it."""
+"""The stream of a bucket's changes."""
 
 import json
-import logging
 import math
 import random
-import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
-from typing import Any, Literal, Self
+from dataclasses import dataclass, field
+from typing import Any, Literal
 
 import httpx
 
-from .errors import Error, Refused, Unavailable, refusal
-from .nodes import NOT_NOW, Nodes, query_string
-from .values import Entry, Key, key_in, path_of
-
-log = logging.getLogger("ringfort")
+from . import reads
+from .answers import ServerClock, read
+from .errors import Refused, Unavailable, refusal
+from .nodes import NOT_NOW, Nodes, Tries
+from .process import this_process
+from .urls import Key, path_of, query_string
+from .values import key_in, only, presence_value_in, value_in
 
 # A node sends a beat every 5 s.
 SILENCE_S = 15.0
@@ -31,6 +30,18 @@ class Event:
     kind: Literal["put", "delete", "reset", "lost"]
     key: Key = ""
     is_presence: bool = False
+    values: tuple[Any, ...] = field(default=(), hash=False)
+    """Of a `put`, if the watch asks for values."""
+    expires: float = field(default=math.inf, compare=False)
+    """When the TTL of a `put` ends, by `time.monotonic()`."""
+    etag: str | None = field(default=None, compare=False)
+
+    @property
+    def value(self) -> Any:
+        """As `Entry.value`."""
+        if not self.values:
+            raise ValueError("only a `put` has a value, and only in a watch with values=True")
+        return only(self.key, self.values)
 
 
 def parse(chunks: Iterator[bytes]) -> Iterator[tuple[str, Any]]:
@@ -40,95 +51,68 @@ def parse(chunks: Iterator[bytes]) -> Iterator[tuple[str, Any]]:
         *events, rest = (rest + chunk).split(b"\n\n")
         for event in events:
             fields = dict(line.partition(b": ")[::2] for line in event.split(b"\n"))
-            yield fields.get(b"event", b"").decode(), json.loads(fields.get(b"data") or b"{}")
+            if b"event" in fields:
+                yield fields[b"event"].decode(), json.loads(fields.get(b"data") or b"{}")
 
 
-def follow(nodes: Nodes, bucket: str, prefix: Key, is_over: Callable[[], bool] = lambda: False) -> Iterator[Event]:
-    target = path_of("changes", bucket) + query_string({"prefix": prefix})
-    deadline = time.monotonic() + nodes.timeout
+def change_in(data: dict[str, Any], clock: ServerClock, nodes: Nodes, bucket: str, with_values: bool) -> Event:
+    key, is_presence = key_in(data), "presence" in data
+    if data["deleted"]:
+        return Event("delete", key, is_presence)
+    expires, etag = clock.local(data.get("expires")), data["etag"]
+    if not with_values or is_presence:
+        return Event("put", key, is_presence, (presence_value_in(data),) if with_values else (), expires, etag)
+    values = (value_in(data),) if "content_type" in data else ()
+    if values and expires > time.monotonic():
+        return Event("put", key, False, values, expires, etag)
+    # An event leaves out siblings and large values. And near its end, only a node knows whether a value still lives.
+    entry = reads.get(nodes, bucket, key)
+    return Event("put", key, False, entry.values, entry.expires, entry.etag) if entry else Event("delete", key)
+
+
+def follow(
+    nodes: Nodes, bucket: str, prefix: Key, with_values: bool = False, is_over: Callable[[], bool] = lambda: False
+) -> Iterator[Event]:
+    target = path_of("changes", bucket) + query_string({"prefix": prefix, "values": with_values or None})
+    tries, deadline = Tries(nodes), time.monotonic() + nodes.timeout
+    failure: Exception | str = "no answer"
+    url: str | None = None
     while not is_over():
-        url, was_heard, others = nodes.best(), False, []
-        failure: Exception | None = None
+        if (next_url := tries.next(deadline, is_over)) is None:
+            if is_over():
+                return
+            raise tries.give_up(Unavailable, f"the watch of {bucket}: the last try, at {url}, ended with", failure)
+        url, process, sent = next_url, this_process(), time.monotonic()
+        was_heard, others, failure = False, [], "the stream has ended"
+        # A proxy that compresses would hold events back.
+        headers, timeout = {"Accept-Encoding": "identity"}, httpx.Timeout(SILENCE_S, connect=2)
         try:
-            with nodes.http.stream("GET", url + target, timeout=httpx.Timeout(SILENCE_S, connect=2)) as response:
-                if response.status_code != 200:
-                    response.read()
-                    raise refusal(response)
-                for name, data in parse(response.iter_bytes()):
+            # Not the shared pool: a forked child that drops this stream would wait for the parent's lock of it.
+            with nodes.connect() as http, http.stream("GET", url + target, headers=headers, timeout=timeout) as stream:
+                if stream.status_code != 200:
+                    tries.heed(url, stream)
+                    raise refusal(read(stream, sent))
+                clock = ServerClock(stream, sent)
+                for name, data in parse(stream.iter_bytes()):
                     was_heard, deadline = True, math.inf
-                    if is_over():
-                        return
+                    if is_over() or nodes.is_closed:
+                        break
                     if name == "change":
-                        yield Event("delete" if data["deleted"] else "put", key_in(data), "presence" in data)
+                        yield change_in(data, clock, nodes, bucket, with_values)
                     elif name == "reset":
                         yield Event("reset")
+                    elif name == "beat" and "at" in data:
+                        clock.hear(data["at"])
                     elif name == "end":
                         others = data.get("nodes", [])
-        except (httpx.TransportError, Refused) as error:
+                    if this_process() != process:
+                        break  # what follows on this connection is the parent's
+        # After an unreadable event, the `reset` of the next stream says that something was missed.
+        except (httpx.RequestError, Refused, Unavailable, ValueError, RecursionError) as error:
             if isinstance(error, Refused) and error.status < 500 and error.status not in NOT_NOW:
                 raise
             failure = error
-        if time.monotonic() > deadline:
-            raise Unavailable(f"the watch of {bucket}: the last try, at {url}, ended with: {failure}") from failure
         nodes.demote(url, others)
         if was_heard:
             yield Event("lost")
         time.sleep(random.uniform(0.1, 0.5))
-
-
-class Cache:
-    """Values of one bucket in memory. While the stream is broken, each `get` asks a node."""
-
-    def __init__(self, nodes: Nodes, read: Callable[[Key], Entry | None], bucket: str, prefix: str, size: int) -> None:
-        self._read, self._prefix, self._size = read, prefix.encode(), size
-        self._lock = threading.Lock()
-        self._slots: OrderedDict[bytes, list[Entry | None]] = OrderedDict()  # an empty slot is being read
-        self._is_following = self._is_closed = False
-        threading.Thread(target=self._follow, args=(nodes, bucket), daemon=True).start()
-
-    def get(self, key: Key) -> Entry | None:
-        """All callers get the same object, so do not change its value."""
-        name = as_bytes(key)
-        slot: list[Entry | None] = []
-        with self._lock:
-            if self._is_following and not self._is_closed and name.startswith(self._prefix):
-                known = self._slots.pop(name, slot)
-                if known and (known[0] is None or known[0].expires > time.monotonic()):
-                    slot = known
-                self._slots[name] = slot
-                if len(self._slots) > self._size:
-                    self._slots.popitem(last=False)
-        if not slot:
-            # A change during the read removes this slot, so an outdated value is never kept.
-            slot.append(self._read(key))
-        return slot[0]
-
-    def _follow(self, nodes: Nodes, bucket: str) -> None:
-        while not self._is_closed and not nodes.http.is_closed:
-            try:
-                for event in follow(nodes, bucket, self._prefix, lambda: self._is_closed):
-                    with self._lock:
-                        if event.kind in ("reset", "lost"):
-                            self._slots.clear()
-                            self._is_following = event.kind == "reset"
-                        else:
-                            self._slots.pop(as_bytes(event.key), None)
-            except Error as error:
-                if not nodes.http.is_closed:
-                    log.warning("the cache of %s is off until its watch works: %s", bucket, error)
-            finally:
-                self._is_following = False
-            time.sleep(5)
-
-    def close(self) -> None:
-        self._is_closed = True
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
-def as_bytes(key: Key) -> bytes:
-    return key.encode() if isinstance(key, str) else key
