@@ -1,19 +1,20 @@
 // The calls that a program makes.
 
+import { type Document, changed, etagOf, inForce } from "./documents.js";
 import { encode } from "./encode.js";
 import { read } from "./keys.js";
-import { type Range, entriesOf } from "./lists.js";
+import { type Conditions, type Range, type Term, entriesOf } from "./lists.js";
 import { Nodes, type Request } from "./nodes.js";
 import { type Arrival, type Presence, type Present, presentIn, stayPresent } from "./presence.js";
 import { jsonWith } from "./readers.js";
-import { checked, duration, target } from "./target.js";
+import { checked, duration, keyOf, target } from "./target.js";
 import { type Message, messagesOf } from "./topics.js";
 import { uuid7 } from "./uuid.js";
 import { type Entry, strongEtag } from "./values.js";
 import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 
 export { Refused, Unavailable, UnknownOutcome } from "./errors.js";
-export type { Entry, Message, Presence, Present, Range, WatchEvent };
+export type { Conditions, Document, Entry, Message, Presence, Present, Range, Term, WatchEvent };
 
 export interface Options {
   /** One node or several. The client finds the others, unless `discover` is false. */
@@ -77,6 +78,15 @@ export class Client {
     await this.#write({ method: "DELETE", target: target(["kv", bucket, key]), retry: "repeat", headers: condition(ifMatch) });
   }
 
+  /**
+   * Changes fields in a `map` bucket. A repeated `add` could count twice in a merged field, so a patch in doubt is sent again only if
+   * you say that its fields are `strong`.
+   */
+  async patch(bucket: string, key: string, operations: object, { ttl, strong }: { ttl?: number; strong?: boolean } = {}): Promise<void> {
+    const path = target(["kv", bucket, key], { ttl: duration(ttl) });
+    await this.#write({ method: "PATCH", target: path, retry: strong ? "repeat" : "once", ...(await encode(operations)) });
+  }
+
   async #write(request: Request, id = uuid7()): Promise<{ key?: string }> {
     const headers = { ...request.headers, "Idempotency-Key": id };
     return (await this.#nodes.send({ ...request, headers }, jsonWith<{ outcome: string; key?: string }>("outcome"))).body;
@@ -86,6 +96,35 @@ export class Client {
   async *scan<T = unknown>(bucket: string, options: Range & Abortable = {}): AsyncGenerator<Entry<T>> {
     const { prefix, from, before, reverse, signal } = checked(options);
     yield* entriesOf<T>(this.#nodes, bucket, { prefix, from, before, reverse }, signal);
+  }
+
+  /** The keys whose indexed field equals a term, starts with a text, or lies in a range, in the order of that field. */
+  async *find<T = unknown>(bucket: string, index: string, options: Conditions & Abortable = {}): AsyncGenerator<Entry<T>> {
+    const { equals, starts, from, before, prefix, reverse, signal } = checked(options);
+    if ("equals" in options && equals === undefined) throw new TypeError("`equals` is undefined, which would match every key");
+    yield* entriesOf<T>(this.#nodes, bucket, { index: keyOf(index), equals, starts, from, before, prefix, reverse }, signal);
+  }
+
+  /** The version that holds now, or at that time. */
+  async document<T = unknown>(name: string, options: { at?: Date } & Abortable = {}): Promise<Document<T> | undefined> {
+    const { at, signal } = checked(options);
+    return inForce(this.#nodes, name, at, signal);
+  }
+
+  /** Waits, also through outages, until another version than `known` holds. Undefined stands for no version, in both places. */
+  waitForDocument<T = unknown>(name: string, known: number | undefined, { signal }: Abortable = {}): Promise<Document<T> | undefined> {
+    return changed(this.#nodes, name, known, signal);
+  }
+
+  /** Adds a version that holds from now or from `since`, and returns its number. */
+  async putDocument(name: string, value: unknown, options: { since?: Date; ifMatch?: number } = {}): Promise<number> {
+    const { since, ifMatch } = checked(options);
+    const { body, headers } = await encode(value);
+    if (ifMatch !== undefined) headers["If-Match"] = etagOf(ifMatch);
+    // Without a condition, a late repeat could replace a version that somebody else has added meanwhile.
+    const retry = ifMatch === undefined ? "once" : "repeat";
+    const request: Request = { method: "PUT", target: target(["documents", name], { from: since }), retry, headers, body };
+    return (await this.#nodes.send(request, jsonWith<{ version: number }>("version"))).body.version;
   }
 
   /** Each changed key, until the signal aborts. It begins with `reset`, and moves to another node by itself. */

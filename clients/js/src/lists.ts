@@ -12,7 +12,20 @@ export interface Range {
   reverse?: boolean;
 }
 
-export interface List<R, T> {
+/** What the field of an index is compared with. A `Date` stands for its ISO text. */
+export type Term = string | number | bigint | boolean | Date;
+
+export interface Conditions {
+  equals?: Term;
+  starts?: string;
+  from?: Term;
+  before?: Term;
+  /** Only keys that begin so. */
+  prefix?: string;
+  reverse?: boolean;
+}
+
+interface List<R, T> {
   segments: string[];
   query: Query;
   /** The member of a page that has the rows. */

@@ -17,7 +17,9 @@ export interface Request {
   body?: BodyInit;
   /** Milliseconds for each try. */
   each?: number;
-  /** Once it aborts, the try that is under way is the last one. */
+  /** Milliseconds for which a node may hold each try back, on top of `each`. */
+  wait?: number;
+  /** Once it aborts, the try that is under way is the last one. With `wait`, that try ends at once. */
   signal?: AbortSignal;
 }
 
@@ -122,9 +124,9 @@ export class Nodes {
 
   /** One try. The answer is read to its end, so that a node that stalls in the middle counts as failed. */
   async #try<T>(url: string, request: Request, read: Reader<T>, ms: number): Promise<Answer<T>> {
-    const { method, target, headers, body } = request;
+    const { method, target, headers, body, wait = 0, signal } = request;
     const sent = new Stopwatch();
-    const deadline = new Deadline().set(ms);
+    const deadline = new Deadline(wait ? signal : undefined).set(ms + wait);
     try {
       const response = await this.fetch(url + target, { method, headers, body, signal: deadline.signal });
       const others = response.headers.get("Ringfort-Nodes");

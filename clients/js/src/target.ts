@@ -37,9 +37,9 @@ export function target(segments: string[], query: Query = {}): string {
   return `/v1/${path.map(encodeURIComponent).join("/")}${text && "?"}${text}`;
 }
 
-/** A prefix or a term in place of the options would be ignored, and the whole bucket would match. */
+/** A prefix, a term or a time in place of the options would be ignored in silence. */
 export function checked<T extends object>(options: T): T {
-  if (kindOf(options) !== "Object") throw new TypeError(`give the conditions as an object with names, not as ${kindOf(options)}`);
+  if (kindOf(options) !== "Object") throw new TypeError(`give the options as an object with names, not as ${kindOf(options)}`);
   return options;
 }
 
