@@ -19,7 +19,7 @@ export interface Document<T = unknown> {
 /** By default nginx ends a request after 60 s of silence. */
 const WAIT_MS = 50_000;
 /** Keeps the loop slow if something answers at once and names no pause. */
-const ROUND_MS = 1000;
+const ROUND_MS = 500;
 
 export function etagOf(version: number): string {
   if (!Number.isSafeInteger(version)) throw new TypeError(`a version is a whole number, not ${String(version)}`);

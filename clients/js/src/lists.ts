@@ -55,25 +55,21 @@ export async function* rowsOf<R, T>(nodes: Nodes, { segments, query, member, nam
   let cursor: Query = {};
   let limit = ROWS_MAX;
   let travel = TRAVEL_MS;
-  let keep = KEEP_MS;
   pages: for (;;) {
     const path = target(segments, { ...query, ...cursor, limit });
     const { body: page, sent } = await nodes.send({ method: "GET", target: path, retry: "safe", signal }, jsonWith<Page<R>>(member));
     const travelled = sent.elapsed();
-    const oldAfter = Math.min(travelled, travel) + keep;
+    const oldAfter = Math.min(travelled, travel) + KEEP_MS;
     travel = Math.min(Math.max(travelled, TRAVEL_MS), TRAVEL_MAX_MS);
     for (const row of page[member]) {
       const name = nameOf(row);
       if (name === undefined || given.has(name)) continue;
       const item = await convert(name, row);
       if (sent.elapsed() > oldAfter) {
-        // A value that is slow to unpack must not make its page old for ever.
-        if (limit === 1) keep *= 2;
         limit = Math.ceil(limit / 4);
         continue pages;
       }
       yield item;
-      keep = KEEP_MS;
       if (query.index === undefined) cursor = { after: name };
       else given.add(name);
     }
@@ -86,12 +82,17 @@ export async function* rowsOf<R, T>(nodes: Nodes, { segments, query, member, nam
 }
 
 export function entriesOf<T>(nodes: Nodes, bucket: string, query: Query, signal?: AbortSignal): AsyncGenerator<Entry<T>> {
+  // Without this, a value that is slow to unpack would make its page old each time.
+  let last: Entry<T> | undefined;
   return rowsOf<Row & { key?: string; etag: string; siblings?: Row[] }, Entry<T>>(nodes, {
     segments: ["kv", bucket],
     query: { ...query, values: true },
     member: "keys",
     nameOf: (row) => row.key,
-    convert: (key, row) => entryIn(key, row.etag, row),
+    convert: async (key, row) => {
+      if (last?.key !== key || last.etag !== row.etag) last = await entryIn(key, row.etag, row);
+      return last;
+    },
     signal,
   });
 }

@@ -10,14 +10,6 @@ async function gzip(bytes) {
   return new Uint8Array(await new Response(packed).arrayBuffer());
 }
 
-/** Refuses the first request for a path with `part`, and checks that `work` sends the next one no sooner than a second later. */
-async function waitsOneSecond(part, refusal, work) {
-  const times = [];
-  const refuseOnce = (url, init, real) => (url.includes(part) && times.push(performance.now()) === 1 ? refusal : real(url, init));
-  await withFetch(refuseOnce, work);
-  same(times[1] - times[0] >= 990, true);
-}
-
 export const cases = {
   async "answers: conditions, lists and a watch work behind nginx with gzip"({ nginx, token }) {
     const db = new Client({ url: nginx, token, discover: false });
@@ -25,10 +17,10 @@ export const cases = {
     await db.put("strong", "nginx", value);
     const { etag } = await db.get("strong", "nginx");
     same((await all(db.scan("strong", { prefix: "nginx" }))).map((entry) => entry.etag), [etag]);
-    for await (const event of db.watch("strong", { prefix: "nginx", values: true })) {
-      if (event.kind === "reset") await db.put("strong", "nginx", [value], { ifMatch: etag });
-      if (event.value?.length) break;
-    }
+    const watch = db.watch("strong", { prefix: "nginx", values: true });
+    await watch.next();
+    await db.put("strong", "nginx", [value], { ifMatch: etag });
+    for await (const event of watch) if (event.value?.length) break;
     const weak = (await db.request("GET", "/v1/kv/strong/nginx")).headers.get("ETag");
     same(weak.slice(0, 2), "W/");
     await db.delete("strong", "nginx", { ifMatch: weak });
@@ -37,12 +29,19 @@ export const cases = {
   async "answers: a request and a watch wait for Retry-After"({ urls, token }) {
     const db = new Client({ url: urls, token, discover: false });
     const lone = new Client({ url: urls[0], token, discover: false });
-    const inSeconds = new Response("", { status: 429, headers: { "Retry-After": "1" } });
     const headers = { Date: "Sat, 01 Jan 2000 00:00:00 GMT", "Retry-After": "Sat, 01 Jan 2000 00:00:01 GMT" };
-    await waitsOneSecond("/v1/kv/", inSeconds, () => db.put("lww", "later", 1));
-    await waitsOneSecond("/v1/changes/", new Response("", { status: 503, headers }), async () => {
-      for await (const { kind } of lone.watch("lww")) if (kind === "reset") break;
-    });
+    const routes = [
+      { part: "/v1/kv/", times: [], refusal: new Response("", { status: 429, headers: { "Retry-After": "1" } }) },
+      { part: "/v1/changes/", times: [], refusal: new Response("", { status: 503, headers }) },
+    ];
+    const refuseOnce = (url, init, real) => {
+      const route = routes.find(({ part }) => url.includes(part));
+      return route?.times.push(performance.now()) === 1 ? route.refusal : real(url, init);
+    };
+    const watch = lone.watch("lww");
+    await withFetch(refuseOnce, () => Promise.all([db.put("lww", "later", 1), watch.next()]));
+    await watch.return();
+    same(routes.map(({ times }) => times[1] - times[0] >= 990), [true, true]);
   },
 
   async "answers: a long Retry-After gives way to the timeout, the signal and other nodes"({ urls, token }) {

@@ -52,7 +52,7 @@ export const cases = {
     const numbers = [];
     for await (const { value } of db.find("many", "n")) {
       // Longer than the client keeps a page.
-      if (numbers.push(value.n) === 300) await new Promise((go) => setTimeout(go, 1300));
+      if (numbers.push(value.n) === 300) await new Promise((go) => setTimeout(go, 600));
     }
     same(numbers, [...Array(1100).keys()]);
   },
