@@ -21,6 +21,7 @@ use ringfort_node::diagnostics::timeline::{Filter, TimelineView};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::event::KINDS;
 use ringfort_proto::diagnostics::event::Kind;
+use ringfort_proto::typed_time::Period;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -59,8 +60,8 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
         return Err(Problem::bad_request("bad_parameter", detail));
     }
     let filter = Filter {
-        since_ms: instant(&query, "since")?.unwrap_or(every.since_ms),
-        until_ms: instant(&query, "until")?.unwrap_or(every.until_ms),
+        since_ms: period(&query, "since")?.map_or(every.since_ms, |since| since.first_ms),
+        until_ms: period(&query, "until")?.map_or(every.until_ms, |until| until.last_ms),
         node: query.number("node")?.map(NodeId),
         kind,
         limit,
@@ -68,8 +69,8 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     Ok(Json(node.timeline(&filter).await))
 }
 
-fn instant(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
-    let read = query.text(name)?.filter(|text| !text.is_empty()).map(Filter::instant).transpose();
+fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
+    let read = query.text(name)?.filter(|text| !text.is_empty()).map(Filter::period).transpose();
     read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
 }
 

@@ -10,6 +10,7 @@ use ringfort_node::diagnostics::logs::merged::LogQuery;
 use ringfort_proto::diagnostics::logline::filter::Search;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Key, Level};
+use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 
 /// Names of the parameters.
 pub const PARAMETERS: [&str; 9] = ["node", "level", "target", "text", "regex", "since", "until", "after", "before"];
@@ -34,10 +35,6 @@ pub fn read_by(
     let bad = |name: &str, form: &str| Problem::bad_request("bad_parameter", format!("`{name}` is {form}"));
     let level = given("level")?
         .map(|level| Level::parse(level).ok_or_else(|| bad("level", "one of error, warn, info, debug and trace")));
-    let instant = |name: &'static str| {
-        let instant = given(name)?.map(|text| at_ms(text).ok_or_else(|| bad(name, INSTANT)));
-        instant.transpose()
-    };
     let cursor = |name: &'static str| {
         let cursor = given(name)?.map(|text| Key::parse(text).ok_or_else(|| bad(name, "the `next` of a page before")));
         cursor.transpose()
@@ -48,8 +45,8 @@ pub fn read_by(
         target: owned(given("target")?),
         text: owned(given("text")?),
         regex: owned(given("regex")?),
-        since_ms: instant("since")?,
-        until_ms: instant("until")?,
+        since_ms: period(query, "since")?.map(|since| since.first_ms),
+        until_ms: period(query, "until")?.map(|until| until.last_ms),
     };
     let (after, before) = (cursor("after")?, cursor("before")?);
     if after.is_some() && before.is_some() {
@@ -77,40 +74,18 @@ pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem
     found.map(Some).ok_or_else(unknown)
 }
 
-/// Of what an instant is written as.
-const INSTANT: &str = "an instant such as 2026-11-20T15:36:30Z, or how long ago such as 10m";
-
-/// Milliseconds since 1970.
-#[must_use]
-pub fn at_ms(text: &str) -> Option<u64> {
-    if let Ok(ago_ms) = time::parse_duration_ms(text) {
-        return Some(time::wall_ms().saturating_sub(ago_ms));
-    }
-    let whole = |rest: &str| time::parse_rfc3339(&format!("{rest}Z"));
-    let text = text.strip_suffix('Z').unwrap_or(text);
-    // A form of a browser leaves out seconds.
-    [text.to_owned(), format!("{text}.000"), format!("{text}:00.000")].iter().find_map(|text| whole(text))
+/// A parameter that is a time, or how long ago.
+///
+/// # Errors
+/// A 400.
+pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
+    let bad = || Problem::bad_request("bad_parameter", format!("`{name}` is {FORMS_OR_AGO}"));
+    let given = query.text(name)?.filter(|text| !text.is_empty());
+    given.map(|text| Period::parse_or_ago(text, time::wall_ms()).ok_or_else(bad)).transpose()
 }
 
 /// Before all lines of now: where who follows begins.
 #[must_use]
 pub fn now() -> Key {
     Key::at(Stamp::of_ms(time::wall_ms()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::at_ms;
-    use ringfort_base::time;
-
-    #[test]
-    fn an_instant_is_written_as_people_do() {
-        for same in ["2026-11-20T15:36:00.000Z", "2026-11-20T15:36:00Z", "2026-11-20T15:36Z", "2026-11-20T15:36"] {
-            assert_eq!(at_ms(same), Some(1_795_188_960_000), "{same}");
-        }
-        assert!(at_ms("10m").unwrap().abs_diff(time::wall_ms() - 600_000) < 10_000);
-        for bad in ["", "yesterday", "10", "2026-11-20"] {
-            assert_eq!(at_ms(bad), None, "{bad}");
-        }
-    }
 }

@@ -4,12 +4,11 @@ use axum::http::Uri;
 
 use crate::path;
 use crate::problem::Problem;
-use ringfort_base::time;
 use ringfort_node::access::Caller;
 use ringfort_node::error::NodeError;
 use ringfort_node::{Node, sinks};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::documents;
+use ringfort_proto::typed_time::{FORMS, Period};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -35,15 +34,9 @@ pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), 
     caller.check(Need::Data)
 }
 
-/// The first and last millisecond of a date or an hour in UTC, or an instant twice.
-fn bounds(field: &str, text: &str) -> Result<(u64, u64), Problem> {
-    let text = text.trim();
-    let period = |rest: &str, ms: u64| time::parse_rfc3339(&format!("{text}{rest}")).map(|at| (at, at + ms - 1));
-    let instant = || documents::parse_time(field, text).ok().map(|at| (at, at));
-    period("T00:00:00Z", DAY_MS).or_else(|| period(":00:00Z", HOUR_MS)).or_else(instant).ok_or_else(|| {
-        let forms = "write it as 2026-12-01, 2026-12-01T14 (both UTC) or 2026-12-01T15:00:00+01:00";
-        Problem::unprocessable("out_of_range", format!("{field}: `{}` is no time; {forms}", text.escape_debug()))
-    })
+fn period(field: &str, text: &str) -> Result<Period, Problem> {
+    let wrong = || format!("{field}: `{}` is no time; write {FORMS}", text.escape_debug());
+    Period::parse(text).ok_or_else(|| Problem::unprocessable("out_of_range", wrong()))
 }
 
 /// A span of time with both ends included. Without `to` it ends now; without `from` it has 24 hours.
@@ -51,9 +44,9 @@ fn bounds(field: &str, text: &str) -> Result<(u64, u64), Problem> {
 /// # Errors
 /// A 422 for what is no time, or for ends in the wrong order.
 pub fn span(from: Option<&str>, to: Option<&str>, now_ms: u64) -> Result<(u64, u64), Problem> {
-    let to_ms = to.map(|to| bounds("to", to)).transpose()?.map(|(_, last)| last);
+    let to_ms = to.map(|to| period("to", to)).transpose()?.map(|to| to.last_ms);
     let day_before = to_ms.map_or(now_ms, |last| last + 1).saturating_sub(DAY_MS);
-    let from_ms = from.map(|from| bounds("from", from)).transpose()?.map_or(day_before, |(first, _)| first);
+    let from_ms = from.map(|from| period("from", from)).transpose()?.map_or(day_before, |from| from.first_ms);
     // A writer whose clock is ahead may have begun the next hour.
     let to_ms = to_ms.unwrap_or(now_ms.max(from_ms) + HOUR_MS);
     if from_ms > to_ms {
@@ -73,7 +66,8 @@ mod tests {
         assert_eq!(of(Some("1970-01-01T03:00:00+01:00"), Some("1970-01-01T02")), Some((2 * HOUR_MS, 3 * HOUR_MS - 1)));
         assert_eq!(of(None, Some("1970-01-02")), Some((DAY_MS, 2 * DAY_MS - 1)));
         assert_eq!(of(None, None), Some((8 * DAY_MS, 9 * DAY_MS + HOUR_MS)));
-        for wrong in ["", "1970-02-30", "1970-01-01T24", "1970-01-01T02:00", "ü", "1970-01-04"] {
+        assert_eq!(of(Some("1970-01-01 02:00"), Some("1970-01-01")), Some((2 * HOUR_MS, DAY_MS - 1)));
+        for wrong in ["", "1970-02-30", "1970-01-01T24", "ü", "1970-01-04"] {
             assert_eq!(of(Some(wrong), Some("1970-01-03")), None, "{wrong}");
         }
     }

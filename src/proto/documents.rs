@@ -15,7 +15,7 @@ use crate::tasks::schedule::tick_text;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
 use ringfort_base::shared::Shared;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::{checksum, codec};
 
 pub mod routes;
 #[cfg(test)]
@@ -425,15 +425,9 @@ pub fn missing_version(name: &str, number: u64) -> Refused {
 /// # Errors
 /// It is none, or has no zone.
 pub fn parse_time(field: &str, text: &str) -> Result<u64, Refused> {
-    // In a query, the `+` of an offset arrives as a space.
-    let mended = text
-        .trim()
-        .rsplit_once(' ')
-        .filter(|(before, _)| before.contains(':'))
-        .map(|(before, zone)| format!("{before}+{zone}"));
-    let time = mended.as_deref().unwrap_or(text.trim()).parse::<jiff::Timestamp>().ok();
-    let ms = time.and_then(|time| u64::try_from(time.as_millisecond()).ok());
-    ms.filter(|ms| time::parse_rfc3339(&time::rfc3339(*ms)).is_some()).ok_or_else(|| {
+    // A tariff that begins an hour early is costly, so UTC is not assumed.
+    let period = crate::typed_time::Period::parse(text).filter(|period| period.has_offset);
+    period.map(|period| period.first_ms).ok_or_else(|| {
         Reason::Invalid.because(format!(
             "{field}: `{}` is no time with a zone; write it as 2026-12-20T01:00:00Z or 2026-12-20T02:00:00+01:00",
             text.escape_debug()

@@ -23,4 +23,5 @@ pub mod register;
 pub mod site;
 pub mod sources;
 pub mod tasks;
+pub mod typed_time;
 pub mod watch;

@@ -26,6 +26,7 @@ use ringfort_proto::diagnostics::logline::Record;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::timeline::{Entry, Linked};
 use ringfort_proto::diagnostics::{dates, timeline};
+use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
 use ringfort_store::logbook::{Bounds, Writer};
 
@@ -124,17 +125,20 @@ pub struct TimelineView {
 }
 
 impl Filter {
-    /// Reads an instant: as RFC 3339, or as a time ago such as `2h`.
+    /// Reads a time as users type it, or a time ago such as `2h`.
     ///
     /// # Errors
     /// What it should be, in words.
+    pub fn period(text: &str) -> Result<Period, String> {
+        Period::parse_or_ago(text, time::wall_ms()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
+    }
+
+    /// The beginning of that period.
+    ///
+    /// # Errors
+    /// As [`Self::period`].
     pub fn instant(text: &str) -> Result<u64, String> {
-        if let Some(at_ms) = time::parse_rfc3339(text) {
-            return Ok(at_ms);
-        }
-        let ago = time::parse_duration_ms(text);
-        ago.map(|ago| time::wall_ms().saturating_sub(ago))
-            .map_err(|_neither| "neither a time such as 2026-01-31T06:00:00Z nor a time ago such as 2h".to_owned())
+        Self::period(text).map(|period| period.first_ms)
     }
 
     fn takes(&self, link: &Linked) -> bool {

@@ -21,6 +21,7 @@ use ringfort_base::{codec, time};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+use ringfort_proto::typed_time::{FORMS, Period};
 
 const JSON: &str = "application/json";
 
@@ -160,8 +161,8 @@ fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
     let wrong = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {
-            let at_ms = time::parse_rfc3339(text).ok_or_else(|| wrong("`expires` is not a time".to_owned()))?;
-            match at_ms.checked_sub(now_ms) {
+            let expires = Period::parse(text).ok_or_else(|| wrong(format!("`expires` is not {FORMS}")))?;
+            match expires.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
                 left => left,
             }

@@ -1,0 +1,112 @@
+//! Reads every time that a user types: a day, an hour or an instant, with a `T` or a blank, and with or without an offset.
+
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::Offset;
+use ringfort_base::time;
+
+/// The forms, for messages.
+pub const FORMS: &str =
+    "a day such as 2026-12-20, or a time such as 2026-12-20 14:05 (UTC) or 2026-12-20T15:05:00+01:00";
+/// The same where [`Period::parse_or_ago`] reads it.
+pub const FORMS_OR_AGO: &str = "a day such as 2026-12-20, a time such as 2026-12-20 14:05 (UTC) or \
+                                2026-12-20T15:05:00+01:00, or how long ago such as 10m";
+
+const HOUR_MS: u64 = 3_600_000;
+const DATE_LETTERS: usize = "2026-12-20".len();
+
+/// A whole day, a whole hour, or one millisecond. Both ends are included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Period {
+    pub first_ms: u64,
+    pub last_ms: u64,
+    /// Otherwise it was read as UTC.
+    pub has_offset: bool,
+}
+
+impl Period {
+    /// None for anything else, and for a time before 1970.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let text = with_plain_offset(text.trim());
+        let pieces = Pieces::parse(text.as_str()).ok()?;
+        let offset = pieces.to_numeric_offset();
+        // The name of a zone without its offset would be misread as UTC.
+        if offset.is_none() && pieces.time_zone_annotation().is_some() {
+            return None;
+        }
+        let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+        let first_ms = u64::try_from(offset.unwrap_or(Offset::UTC).to_timestamp(civil).ok()?.as_millisecond()).ok()?;
+        let length_ms = match pieces.time() {
+            None => 24 * HOUR_MS,
+            Some(_) if text.len() == "2026-12-20T14".len() && !text.contains(':') && offset.is_none() => HOUR_MS,
+            Some(_) => 1,
+        };
+        Some(Self { first_ms, last_ms: first_ms + length_ms - 1, has_offset: offset.is_some() })
+    }
+
+    /// Also takes how long ago, such as `10m`.
+    #[must_use]
+    pub fn parse_or_ago(text: &str, now_ms: u64) -> Option<Self> {
+        let Ok(ago_ms) = time::parse_duration_ms(text.trim()) else { return Self::parse(text) };
+        let at_ms = now_ms.saturating_sub(ago_ms);
+        Some(Self { first_ms: at_ms, last_ms: at_ms, has_offset: true })
+    }
+}
+
+/// Removes a blank before the offset, as `date` and `git` print it. In a URL's query the `+` itself arrives as a blank.
+fn with_plain_offset(text: &str) -> String {
+    match text.rsplit_once(' ').filter(|(before, _)| before.len() > DATE_LETTERS) {
+        None => text.to_owned(),
+        Some((before, "UTC" | "GMT" | "Z")) => format!("{before}Z"),
+        Some((before, offset)) if offset.starts_with(['+', '-']) => format!("{before}{offset}"),
+        Some((before, offset)) => format!("{}+{offset}", before.trim_end()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{HOUR_MS, Period};
+
+    const AT_MS: u64 = 1_795_188_960_000;
+
+    fn ends(text: &str) -> Option<(u64, u64)> {
+        Period::parse_or_ago(text, AT_MS).map(|period| (period.first_ms, period.last_ms))
+    }
+
+    #[test]
+    fn an_instant_is_read_in_every_usual_form() {
+        for same in [
+            "2026-11-20T15:36:00.000Z",
+            "2026-11-20t15:36z",
+            "2026-11-20T15:36",
+            " 2026-11-20 15:36:00 ",
+            "2026-11-20 15:36:00 UTC",
+            "2026-11-20T16:36:00+01:00",
+            "2026-11-20T16:36:00 01:00",
+            "2026-11-20 16:36:00 +0100",
+            "2026-11-20 16:36:00  0100",
+            "2026-11-20 10:06-05:30",
+            "2026-11-20T16:36+01:00[Europe/Berlin]",
+            "0s",
+        ] {
+            assert_eq!(ends(same), Some((AT_MS, AT_MS)), "{same}");
+        }
+        assert_eq!(ends("10m"), Some((AT_MS - 600_000, AT_MS - 600_000)));
+    }
+
+    #[test]
+    fn a_day_and_an_hour_count_whole() {
+        assert_eq!(ends("1970-01-02"), Some((24 * HOUR_MS, 48 * HOUR_MS - 1)));
+        assert_eq!(ends("1970-01-01 02"), Some((2 * HOUR_MS, 3 * HOUR_MS - 1)));
+    }
+
+    #[test]
+    fn what_could_be_misread_is_refused() {
+        let unclear = ["2026-11-20 15:36 CET", "2026-11-20T15:36[Europe/Berlin]", "2026-11-20 3:36 PM", "20.11.2026"];
+        for wrong in
+            ["", "yesterday", "10", "ü", "2026-02-30", "2026-11-20T24", "1969-12-31"].into_iter().chain(unclear)
+        {
+            assert_eq!(ends(wrong), None, "{wrong}");
+        }
+    }
+}
