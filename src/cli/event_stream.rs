@@ -53,7 +53,10 @@ impl EventStream {
                 id.clone_into(&mut self.id);
             } else if let Some(name) = line.strip_prefix("event: ") {
                 name.clone_into(&mut self.name);
-            } else if let Some(data) = line.strip_prefix("data: ").and_then(|data| serde_json::from_str(data).ok()) {
+            } else if let Some(data) = line.strip_prefix("data: ") {
+                let unreadable =
+                    |error| Failure::new(Exit::BadData, format!("the node sent an event that is no JSON: {error}"));
+                let data = serde_json::from_str(data).map_err(unreadable)?;
                 self.last_id.clone_from(&self.id);
                 return Ok(Some(Event { name: std::mem::take(&mut self.name), data }));
             } else if line.is_empty() {

@@ -4,6 +4,7 @@ use std::io::Read;
 
 use clap::Subcommand;
 use hyper::{Method, StatusCode};
+use ringfort_proto::kv::embed;
 use serde_json::Value;
 
 use crate::client::{Client, escape, full};
@@ -34,9 +35,9 @@ pub enum KvCommand {
         key: String,
         /// The value; read from standard input where it is missing or `-`
         value: Option<String>,
-        /// Its type
-        #[arg(long, default_value = "application/octet-stream")]
-        content_type: String,
+        /// Its type [default: application/json if the value is JSON, else application/octet-stream]
+        #[arg(long)]
+        content_type: Option<String>,
         /// Time to live, such as 1h
         #[arg(long)]
         ttl: Option<String>,
@@ -59,9 +60,9 @@ pub enum KvCommand {
         /// What the key begins with: the topic
         #[arg(long, default_value = "")]
         prefix: String,
-        /// Its type
-        #[arg(long, default_value = "application/octet-stream")]
-        content_type: String,
+        /// Its type [default: application/json if the value is JSON, else application/octet-stream]
+        #[arg(long)]
+        content_type: Option<String>,
         /// Time to live, such as 1h
         #[arg(long)]
         ttl: Option<String>,
@@ -93,6 +94,12 @@ fn quoted(etag: &str) -> Result<String, &'static str> {
     }
 }
 
+/// Clients decode a value by its type.
+fn type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
+    let is_json = || embed::Json::of(value).portable().is_some();
+    named.unwrap_or_else(|| if is_json() { "application/json" } else { "application/octet-stream" })
+}
+
 pub(crate) fn path(bucket: &str, key: &str) -> String {
     format!("/v1/kv/{}/{}", escape(bucket.as_bytes()), escape(key.as_bytes()))
 }
@@ -107,7 +114,8 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
         KvCommand::Append { bucket, value, prefix, content_type, ttl } => {
             let ttl = ttl.as_ref().map(|ttl| format!("&ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
             let path = format!("/v1/kv/{}?prefix={}{ttl}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
-            let (headers, value) = ([("content-type", content_type.as_str())], given(value.as_deref())?);
+            let value = given(value.as_deref())?;
+            let headers = [("content-type", type_of(&value, content_type.as_deref()))];
             let receipt = client.send(Method::POST, &path, &headers, full(value)).await?.json().await?;
             if as_json {
                 output::json(&receipt);
@@ -119,7 +127,7 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
         KvCommand::Put { bucket, key, value, content_type, ttl, blind, if_match, if_absent } => {
             let value = given(value.as_deref())?;
             let ttl = ttl.as_ref().map(|ttl| format!("?ttl={}", escape(ttl.as_bytes()))).unwrap_or_default();
-            let mut headers = vec![("content-type", content_type.as_str())];
+            let mut headers = vec![("content-type", type_of(&value, content_type.as_deref()))];
             headers.extend(blind.then_some(("ringfort-context", "none")));
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
