@@ -57,11 +57,20 @@ pub(super) fn subject(key: &[u8]) -> String {
     as_text(key).map_or_else(|| percent_encode(key, NON_ALPHANUMERIC).to_string(), str::to_owned)
 }
 
+/// Only `*/json` and `*/*+json` may have JSON in `data` (CloudEvents, JSON format, 3.1.1).
+fn is_json_type(content_type: &str) -> bool {
+    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    essence.ends_with("/json") || essence.ends_with("+json")
+}
+
 impl<'e> Event<'e> {
     fn set_value(&mut self, content_type: &'e str, coding: &'e str, body: &[u8]) {
         let text = std::str::from_utf8(body).ok().filter(|_| coding.is_empty());
-        let says_json = content_type.to_ascii_lowercase().contains("json");
-        let json = text.filter(|_| coding::may_be_json(content_type)).map_or(Json::Invalid, |_| Json::of(body));
+        let says_json = is_json_type(content_type);
+        // Such as `application/x-ndjson`. The event keeps that type, and has the value as a string.
+        let is_akin = !says_json && content_type.to_ascii_lowercase().contains("json");
+        let json =
+            text.filter(|_| coding::may_be_json(content_type) && !is_akin).map_or(Json::Invalid, |_| Json::of(body));
         (self.datacontenttype, self.contentencoding) = (content_type, coding);
         if let Json::Portable(json) = json {
             self.data = embed::on_one_line(json);
@@ -118,6 +127,8 @@ mod tests {
             ("", "", b"", "data", json!(""), "text/plain"),
             ("application/json", "", b"{", "data_base64", json!("ew=="), "application/json"),
             (form, "", b"1e999", "data_base64", json!("MWU5OTk="), form),
+            ("application/x-ndjson", "", b"{}\n", "data", json!("{}\n"), "application/x-ndjson"),
+            ("application/LD+json; v=1", "", b"{}", "data", json!({}), "application/LD+json; v=1"),
             ("text/plain", "gzip", b"a", "data_base64", json!("YQ=="), "text/plain"),
             ("image/png", "", b"\0", "data_base64", json!("AA=="), "image/png"),
         ] {
