@@ -65,6 +65,9 @@ struct Row {
     at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<String>,
+    /// With values: when the first of their TTLs ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u64>,
     #[serde(flatten)]
     value: Option<Reading>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -81,7 +84,10 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
     let mut siblings: Vec<Reading> =
         object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms)).collect();
     let ((key, key_b64), value) = (spelled(key), if siblings.len() == 1 { siblings.pop() } else { None });
-    Row { key, key_b64, size, at: time::rfc3339(at_ms), etag: object.map(|it| it.etag(now_ms)), value, siblings }
+    let etag = object.map(|it| it.etag(now_ms));
+    let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
+    let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
+    Row { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem> {
@@ -171,7 +177,7 @@ fn describe_list() -> Described {
 }
 
 const SCHEMAS: &str = r"
-ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64, etag?: text, content_type?: text,
+ListPage = { keys: [{ size: count, at: time, key?: text, key_b64?: base64, etag?: text, expires_in_ms?: count, content_type?: text,
     content_encoding?: text, value?: any, text?: text, value_b64?: base64, siblings?: [ListedValue] }; ..1000],
     next: text | null, next_b64?: base64 }
 ListedValue = { content_type: text, content_encoding?: text, value?: any, text?: text, value_b64?: base64 }

@@ -50,8 +50,10 @@ async fn the_python_client_installs_as_a_wheel_and_from_git_and_its_readme_runs(
     let out =
         shell(dir.path(), "PYTHONPATH=git $PYTHON -S first.py; PYTHONPATH=wheel $PYTHON -S all.py", Some(&cluster));
     let room = "{'celsius': 21.5}";
-    let printed =
-        format!("{room}\n{room}\nroom-7 {room}\n['room-7']\n100\n{room}\n70.7\n{{'cents': 31}} {{'cents': 34}}\n");
+    let printed = format!(
+        "{room}\n{room}\nroom-7 {room}\n['room-7']\n{{'tags': ['vip'], 'visits': 1}}\n100\nhall-1 {{'celsius': 19}}\nhello\n\
+         [('room-7/panel-1', {{'firmware': '2.1'}})]\n{room}\n70.7\n{{'cents': 31}} {{'cents': 34}}\n"
+    );
     assert!(out.starts_with(&printed), "{out}");
 }
 
@@ -68,6 +70,7 @@ async fn the_javascript_client_passes_its_tests_in_node_and_chromium_and_its_rea
         echo '{}' >package.json && npm install --silent --offline ./ringfort-*.tgz
         test "$(ls node_modules)" = ringfort -a -e node_modules/ringfort/dist/index.d.ts
         NO_COLOR=1 node all.mjs"#;
-    let printed = "{ celsius: 21.5 }\nroom-7 { celsius: 21.5 }\nroom-8 { celsius: 19 }\nhello\nroom-7/panel-1 { firmware: '2.1' }\n";
+    let printed = "{ celsius: 21.5 }\nroom-7 { celsius: 21.5 }\nroom-8 { celsius: 19 }\nroom-7\n\
+                   { tags: [ 'vip' ], visits: 1 }\n{ cents: 31 } { cents: 34 }\nhello\nroom-7/panel-1 { firmware: '2.1' }\n";
     assert_eq!(shell(dir.path(), script, Some(&Cluster::start(3).await)), printed);
 }

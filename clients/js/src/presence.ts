@@ -68,12 +68,9 @@ export async function stayPresent(nodes: Nodes, bucket: string, id: string, { va
   return { leave };
 }
 
-export function presentIn<T>(nodes: Nodes, bucket: string, prefix?: string): AsyncGenerator<Present<T>> {
-  return rowsOf<Row & Omit<Present, "since"> & { since: string }, Present<T>>(nodes, {
-    segments: ["presence", bucket],
-    query: { prefix },
-    member: "ids",
-    nameOf: (row) => row.id,
-    convert: (id, row) => ({ id, state: row.state, since: new Date(row.since), value: ("value" in row ? row.value : row.text) as T }),
-  });
+export async function* presentIn<T>(nodes: Nodes, bucket: string, prefix?: string): AsyncGenerator<Present<T>> {
+  type Listed = Row & Omit<Present, "since"> & { since: string };
+  for await (const [row] of rowsOf<Listed>(nodes, { segments: ["presence", bucket], query: { prefix }, member: "ids" })) {
+    yield { id: row.id, state: row.state, since: new Date(row.since), value: ("value" in row ? row.value : row.text) as T };
+  }
 }

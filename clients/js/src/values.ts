@@ -8,7 +8,7 @@ export interface Entry<T = unknown> {
   value: T;
   /** Its concurrent values, in a bucket of kind `siblings`. */
   siblings?: T[];
-  /** When its TTL ends, by the clock of this device. Only `get` knows it. */
+  /** When its TTL ends, by the clock of this device. */
   expires?: Date;
 }
 

@@ -43,18 +43,13 @@ export const cases = {
     same([polls[0].url.split("?")[1], polls[1].at - polls[0].at >= 990], ["wait=50000ms", true]);
   },
 
-  async "calls: a query finds each match once, also for a slow reader"({ db }) {
+  async "calls: a query finds each match once"({ db }) {
     const found = async (query) => (await all(db.find("many", "n", query))).map(({ value }) => value.n);
     same(await found({ equals: 0 }), [0]);
     same(await found({ equals: 7n }), [7]);
     same(await found({ from: 8, before: 11, reverse: true }), [10, 9, 8]);
     for (const query of [7, { equals: undefined }, { equals: null }, { equals: [7] }, { from: NaN }]) await fails(found(query), TypeError);
-    const numbers = [];
-    for await (const { value } of db.find("many", "n")) {
-      // Longer than the client keeps a page.
-      if (numbers.push(value.n) === 300) await new Promise((go) => setTimeout(go, 600));
-    }
-    same(numbers, [...Array(1100).keys()]);
+    same(await found(), [...Array(1100).keys()]);
   },
 
   async "calls: a patch in doubt is repeated only for strong fields"({ db, urls, token, lossy }) {

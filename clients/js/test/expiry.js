@@ -46,7 +46,9 @@ export const cases = {
       await expiryOf(db, "slow/4");
       await db.put("lww", "slow/5", 5, { ttl: HOUR });
 
-      same((await next(scan)).value, 3);
+      const row = await next(scan);
+      same(row.value, 3);
+      endsWithinAnHour(row);
       same((await next(watch, ({ key }) => key === "slow/4")).kind, "delete");
       endsWithinAnHour(await next(watch, ({ key }) => key === "slow/5"));
       const messages = [await next(topic), await next(topic)];

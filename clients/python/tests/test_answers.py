@@ -69,8 +69,8 @@ class AnswersTest(Case):
 
         self.assertIsNone(self.client(serve(self, answer)).get("b", "k"))
 
-    def test_a_listed_expiry_counts_by_the_clock_of_the_server(self):
-        rows = [{"key": key, "etag": '"1"', "value": 1, "expires": f"{key}-01-01T00:00:00Z"} for key in ("2001", "2002")]
+    def test_a_listed_expiry_counts_from_the_request(self):
+        rows = [{"key": str(ms), "etag": '"1"', "value": 1, "expires_in_ms": ms} for ms in (0, 86_400_000)]
 
         def answer(request):
             if "?" not in request.path:
@@ -78,5 +78,5 @@ class AnswersTest(Case):
             return 200, {"Date": "Mon, 31 Dec 2001 00:00:00 GMT"}, json.dumps({"keys": rows, "next": None}).encode()
 
         (entry,) = self.client(serve(self, answer)).scan("b")
-        self.assertEqual(entry.key, "2002")
+        self.assertEqual(entry.key, "86400000")
         self.assertAlmostEqual(entry.expires - time.monotonic(), 86_400, delta=100)

@@ -49,21 +49,9 @@ class DevicesTest(ClusterCase):
         stored = self.enterContext(closing(self.db.subscribe("commands", "")))
         lists = [self.db.scan("commands"), self.db.find("commands", "n"), stored]
         self.assertEqual([next(one).key for one in lists], ["1"] * 3)
-        # A list trusts its page for a second.
-        trusted_until = time.monotonic() + 1.1
-        until(lambda: time.monotonic() > trusted_until and self.db.get("commands", "2") is None)
+        until(lambda: self.db.get("commands", "2") is None)
         self.assertEqual([next(one).key for one in [*lists, live]], ["3"] * 4)
         self.assertEqual({one.key: one.kind for one in (next(events), next(events))}, {"2": "delete", "3": "put"})
-
-    def test_a_list_that_is_read_again_gives_each_key_once(self):
-        self.db.create_bucket("slow")
-        self.db.request("PUT", "/v1/buckets/slow/indexes/n", {"field": "/n", "type": "number"})
-        keys = [f"{number:02}" for number in range(12)]
-        for key in keys:
-            self.db.put("slow", key, {"n": int(key)})
-        self.enterContext(mock.patch("ringfort.reads.PAGE_GOOD_S", 0.01))
-        for entries in (self.db.scan("slow", reverse=True), self.db.find("slow", "n", reverse=True)):
-            self.assertEqual([time.sleep(0.006) or entry.key for entry in entries], keys[::-1])
 
     def test_an_id_is_present_until_it_leaves(self):
         relay = Relay(self.urls[0])

@@ -6,15 +6,11 @@ from collections.abc import Iterator
 
 import httpx
 
-from .answers import ServerClock, sent_at
+from .answers import sent_at
 from .errors import Refused, Unavailable
 from .nodes import Nodes, document_of
 from .urls import Key, Query, path_of
 from .values import Entry, key_in, value_in, value_of
-
-PAGE_KEYS = 1000
-# A row without `expires` may still have a TTL, so the rest of an older page is read again.
-PAGE_GOOD_S = 1.0
 
 
 def look_up(nodes: Nodes, path: str, absent: str, query: Query | None = None) -> httpx.Response | None:
@@ -52,45 +48,25 @@ def entry_of(key: Key, response: httpx.Response) -> Entry:
 
 
 def entries(nodes: Nodes, bucket: str, query: Query) -> Iterator[Entry]:
-    path, limit, usual_s = path_of("kv", bucket), PAGE_KEYS, 0.0
+    for entry in listed(nodes, bucket, query):
+        # A newer value may no longer fit the query.
+        if (now := living(nodes, bucket, entry)) and (now.etag == entry.etag or "index" not in query):
+            yield now
+
+
+def listed(nodes: Nodes, bucket: str, query: Query) -> Iterator[Entry]:
+    """The rows of all pages. Some may have expired by the time the caller takes them."""
     after: Key | None = None
-    given: set[Key] = set()  # those that lie behind `after`
     while True:
-        more: Query = {"values": True, "after": after, "limit": min(len(given) + limit, PAGE_KEYS)}
-        response = nodes.send("GET", path, "safe", query={**query, **more})
-        page, clock = document_of(response, "safe"), ServerClock(response, sent_at(response))
-        # A slow line takes long for every page. If only this one took long, the process may have stood still.
-        took_s, count = time.monotonic() - sent_at(response), 0
-        good_until, usual_s = sent_at(response) + min(took_s, 2 * usual_s) + PAGE_GOOD_S, took_s
+        response = nodes.send("GET", path_of("kv", bucket), "safe", query={**query, "values": True, "after": after})
+        page = document_of(response, "safe")
         for row in page["keys"]:
-            if (key := key_in(row)) in given:
-                continue
             values = tuple(map(value_in, row.get("siblings") or [row]))
-            entry = Entry(key, row["etag"], values, clock.local(row.get("expires")))
-            if time.monotonic() > good_until:
-                limit = count or limit  # as many as the caller takes in that time
-                break
-            # Near its end, only a node knows whether the value still lives.
-            if entry.expires > time.monotonic():
-                yield entry
-            elif (now := get(nodes, bucket, key)) and (now.etag == entry.etag or "index" not in query):
-                yield now
-            count += 1
-            if "index" in query:
-                given.add(key)  # an index has a cursor only for the end of a page
-            else:
-                after = key
-        else:
-            if not (after := key_in(page, "next")):
-                return
-            given.difference_update(map(key_in, page["keys"]))
-            limit = min(2 * limit, PAGE_KEYS)
-
-
-def keys(nodes: Nodes, bucket: str, prefix: Key) -> Iterator[Key]:
-    after: Key | None = None
-    while True:
-        page = nodes.ask("GET", path_of("kv", bucket), "safe", query={"prefix": prefix, "after": after})
-        yield from map(key_in, page["keys"])
+            yield Entry(key_in(row), row["etag"], values, sent_at(response) + row.get("expires_in_ms", math.inf) / 1000)
         if not (after := key_in(page, "next")):
             return
+
+
+def living(nodes: Nodes, bucket: str, entry: Entry) -> Entry | None:
+    """The entry while it is certain to live. After that, what the key holds now."""
+    return entry if entry.expires > time.monotonic() else get(nodes, bucket, entry.key)

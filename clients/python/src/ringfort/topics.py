@@ -56,16 +56,24 @@ def messages(nodes: Nodes, bucket: str, topic: bytes) -> Iterator[Entry]:
             yield Entry(event.key, event.etag or "", event.values, event.expires)
         if event.kind != "reset" and len(known) < relist_at:
             continue
-        # The whole topic, because a key may be stored after a later one.
-        stored = patiently(nodes, lambda: list(reads.keys(nodes, bucket, topic)))
-        new = [key for key in stored if key not in known]
-        for key in new:
-            # One by one, because only a read of the key says when the message expires.
-            if entry := patiently(nodes, partial(reads.get, nodes, bucket, key)):
+        stored, new = patiently(nodes, partial(unknown_entries, nodes, bucket, topic, known))
+        for listed in new:
+            if entry := patiently(nodes, partial(reads.living, nodes, bucket, listed)):
                 yield entry
         # The event of a recent message may still be on its way, even if the message is gone.
-        known, recent = recent.union(stored), set(new)
+        known, recent = recent.union(stored), {entry.key for entry in new}
         relist_at = 2 * len(stored) + len(known) + RELIST_AFTER
+
+
+def unknown_entries(nodes: Nodes, bucket: str, topic: bytes, known: set[Key]) -> tuple[list[Key], list[Entry]]:
+    """All keys of a topic, and the entries of those that are not known. A key may be stored after a later one."""
+    stored: list[Key] = []
+    new: list[Entry] = []
+    for entry in reads.listed(nodes, bucket, {"prefix": topic}):
+        stored.append(entry.key)
+        if entry.key not in known:
+            new.append(entry)
+    return stored, new
 
 
 def patiently(nodes: Nodes, read: Callable[[], T]) -> T:

@@ -22,7 +22,7 @@ class Entry:
     etag: str
     values: tuple[Any, ...]
     expires: float = math.inf
-    """When its TTL ends, by `time.monotonic()`. `scan` and `find` know it only if the node lists it."""
+    """When its TTL ends, by `time.monotonic()`."""
     unavailable_fields: tuple[str, ...] = ()
     """The strong fields of a map that `get` had to leave out, because the node reaches no majority."""
 
