@@ -122,8 +122,10 @@ impl Filter<'_> {
         let all = Query { index, after: self.after.map(<[u8]>::to_vec), limit, with_values: true, ..Query::default() };
         match (of_type, self.text.split_once("..")) {
             (Type::Text, _) => Query { starts: given(self.text), ..all },
-            (Type::Number, Some((from, before))) => Query { from: given(from), before: given(before), ..all },
-            (Type::Number, None) => Query { equals: given(self.text), ..all },
+            (Type::Number | Type::NumberWithComma, Some((from, before))) => {
+                Query { from: given(from), before: given(before), ..all }
+            }
+            (Type::Number | Type::NumberWithComma, None) => Query { equals: given(self.text), ..all },
         }
     }
 

@@ -59,7 +59,7 @@ impl Query {
                 .map(|text| of_type.value(text).ok_or_else(|| NodeError::OutOfRange { field, reason: reason() }))
                 .transpose()
         };
-        if self.starts.is_some() && of_type == Type::Number {
+        if self.starts.is_some() && of_type != Type::Text {
             let reason = format!("index `{}` holds numbers; use `from` and `before`", self.index);
             return Err(NodeError::OutOfRange { field: "starts", reason });
         }
@@ -91,7 +91,14 @@ impl Indexes {
     /// # Errors
     /// [`NodeError`]; a page is never incomplete.
     pub async fn query(&self, bucket: &str, query: &Query) -> Result<Found, NodeError> {
-        let (bucket, definition) = self.find(bucket, &query.index).await?;
+        // The index of `device.model` is called `device_model`, unless its maker named it.
+        let of_field = ringfort_proto::control::schemas::name_for(&query.index);
+        let (bucket, definition) = match self.find(bucket, &query.index).await {
+            Err(missing @ NodeError::NotFound { .. }) if of_field != query.index => {
+                self.find(bucket, &of_field).await.map_err(|_also_missing| missing)?
+            }
+            found => found?,
+        };
         let selection = query.selection(definition.of_type)?;
         let mut span = selection.span(if query.reverse { Way::Back } else { Way::Forward });
         query.after.iter().for_each(|after| span.pass(after));

@@ -8,6 +8,7 @@
 //! positions ([`Candidates::join`]). An owner may be behind, so the query reads each key by quorum and tests it
 //! ([`Selection::is_hit`]).
 
+pub mod numbers;
 #[cfg(test)]
 mod tests;
 
@@ -41,6 +42,9 @@ pub enum Type {
     Text,
     /// Numbers, also those in texts, because a CSV import stores only texts.
     Number,
+    /// The same for texts whose comma is always the decimal mark, so that `1,250` is 1.25 and `1.250` is 1250.
+    #[serde(rename = "number_with_comma")]
+    NumberWithComma,
 }
 
 impl Type {
@@ -49,15 +53,28 @@ impl Type {
         match self {
             Self::Text => "text",
             Self::Number => "number",
+            Self::NumberWithComma => "number_with_comma",
         }
     }
 
-    /// Bytes that sort as the values do; none where a number is needed and this is none.
+    /// For a query's term or a JSON number: bytes that sort as the values do; none where a number is needed and this is none.
     #[must_use]
     pub fn value(self, text: &str) -> Option<Vec<u8>> {
         match self {
             Self::Text => Some(text.as_bytes().to_vec()),
-            Self::Number => number(text.trim()),
+            Self::Number => number(&numbers::with_point(text)?),
+            Self::NumberWithComma => number(text.trim()).or_else(|| self.value_of_text(text)),
+        }
+    }
+
+    /// The same for a stored JSON string.
+    #[must_use]
+    pub fn value_of_text(self, text: &str) -> Option<Vec<u8>> {
+        match self {
+            Self::Text | Self::Number => self.value(text),
+            Self::NumberWithComma => {
+                number(&numbers::from_decimal_comma(text).unwrap_or_else(|| text.trim().to_owned()))
+            }
         }
     }
 }
@@ -120,7 +137,7 @@ impl Index {
 
     fn value(&self, json: &str) -> Option<Vec<u8>> {
         match json.bytes().next()? {
-            b'"' => self.of_type.value(&serde_json::from_str::<String>(json).ok()?),
+            b'"' => self.of_type.value_of_text(&serde_json::from_str::<String>(json).ok()?),
             b'[' | b'{' | b'n' => None,
             _ => self.of_type.value(json),
         }

@@ -1,0 +1,82 @@
+//! Numbers as spreadsheets save them in text: `12,5`, `1.234,5` or `1,234.5`.
+
+use std::borrow::Cow;
+
+/// What else stands between thousands: spaces, also unbreakable ones, and the Swiss apostrophe.
+const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
+
+/// The text with a decimal point and without grouping. None for a text with a comma that is no number, or has two
+/// meanings, as `1,234` has.
+#[must_use]
+pub fn with_point(text: &str) -> Option<Cow<'_, str>> {
+    let text = text.trim();
+    if !text.contains(',') {
+        return Some(text.into());
+    }
+    match (from_decimal_comma(text), ungrouped(text, '.', ',')) {
+        (Some(only), None) | (None, Some(only)) => Some(only.into()),
+        (Some(_), Some(_)) | (None, None) => None,
+    }
+}
+
+/// The same for a text whose comma is known to be the decimal mark.
+#[must_use]
+pub fn from_decimal_comma(text: &str) -> Option<String> {
+    ungrouped(text.trim(), ',', '.')
+}
+
+/// The value of a text that is a number without doubt.
+#[must_use]
+pub fn amount(text: &str) -> Option<f64> {
+    // Most texts fail here, without an allocation.
+    if !text.trim_start().starts_with(|first: char| first.is_ascii_digit() || first == '-') {
+        return None;
+    }
+    with_point(text)?.parse().ok()
+}
+
+fn ungrouped(text: &str, decimal_mark: char, group_mark: char) -> Option<String> {
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let sign = if text.starts_with('-') { "-" } else { "" };
+    let (whole, fraction) =
+        unsigned.split_once(decimal_mark).map_or((unsigned, None), |(whole, rest)| (whole, Some(rest)));
+    // One number has one kind of mark.
+    let mark = whole.chars().find(|letter| GROUP_MARKS.contains(letter)).unwrap_or(group_mark);
+    let groups: Vec<_> = whole.split(mark).collect();
+    let (first, thousands) = groups.split_first()?;
+    let is_grouped = first.len() <= 3 && !first.starts_with('0') && thousands.iter().all(|group| group.len() == 3);
+    if !groups.iter().copied().chain(fraction).all(is_digits) || !thousands.is_empty() && !is_grouped {
+        return None;
+    }
+    let whole = groups.concat();
+    Some(fraction.map_or_else(|| format!("{sign}{whole}"), |fraction| format!("{sign}{whole}.{fraction}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{from_decimal_comma, with_point};
+
+    #[test]
+    fn a_comma_is_read_where_it_has_one_meaning() {
+        let clear = [
+            ("12,5", "12.5"),
+            (" -0,125 ", "-0.125"),
+            ("1234,567", "1234.567"),
+            ("1.234,5", "1234.5"),
+            ("1\u{a0}234,567", "1234.567"),
+            ("1,234.5", "1234.5"),
+            ("1,234,567", "1234567"),
+            ("1.234", "1.234"),
+        ];
+        for (text, number) in clear {
+            assert_eq!(with_point(text).as_deref(), Some(number), "{text}");
+        }
+        for unclear in ["1,234", "1,2,3", "12,", ",5", "a,b", "12, 5"] {
+            assert_eq!(with_point(unclear), None, "{unclear}");
+        }
+        assert_eq!(from_decimal_comma("1,234").as_deref(), Some("1.234"));
+        assert_eq!(from_decimal_comma("1.234").as_deref(), Some("1234"));
+        assert_eq!(from_decimal_comma("1.5"), None);
+    }
+}
