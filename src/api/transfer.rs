@@ -206,7 +206,12 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
 
 fn describe_import() -> Described {
     let parameters = vec![
-        describe::query("key", "The field whose text is the key", describe::text(1024), "icao"),
+        describe::query(
+            "key",
+            "The field whose text is the key; `A,B` joins several, and `:row` numbers the rows",
+            describe::text(1024),
+            "icao",
+        ),
         describe::query(
             "format",
             "How rows are written, where the content type does not say",

@@ -59,7 +59,7 @@ pub struct CreateArguments {
     /// The bucket; the first run makes it
     #[arg(long)]
     bucket: String,
-    /// The column or field that is the key [default: the first column]
+    /// The column or field that is the key; `A,B` joins several, as for an import [default: the first column]
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
     /// An interval, such as 10m; at least 10s

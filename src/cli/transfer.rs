@@ -46,7 +46,8 @@ const PLAIN_EVERY: Duration = Duration::from_secs(5);
 pub enum FileFormat {
     /// Columns with a header row
     Csv,
-    /// One JSON value a line
+    /// One JSON value a line; an import reads any JSON
+    #[value(alias = "json")]
     Ndjson,
 }
 
@@ -73,8 +74,8 @@ pub struct ImportArguments {
     pub bucket: String,
     /// The file: CSV, JSON or an .xlsx workbook, plain or gzip; `-` reads standard input
     pub file: PathBuf,
-    /// The field whose text is the key; a path such as `device.serial` for JSON [default: CSV: the first column; NDJSON: lines
-    /// of an export]
+    /// The field whose text is the key; `A,B` joins several, and `:row` numbers the rows. For JSON also a path such as
+    /// `device.serial`, or `results[].id` for rows inside an object [default: CSV: the first column; NDJSON: lines of an export]
     #[arg(long, value_name = "FIELD")]
     pub key: Option<String>,
     /// How rows are written [default: by the file's extension; without one, by its content]

@@ -205,7 +205,7 @@ async fn an_import_that_cannot_begin_changes_nothing() {
     let wrong = import(&owner, "b", "format=csv&key=icao", "id,name\n1,one\n").await;
     assert_eq!(wrong.problem(), (422, "unsuitable".to_owned()));
     assert!(wrong.text().contains("id, name") && wrong.text().contains("nothing was stored"), "{}", wrong.text());
-    for (rows, why) in [("", "no header"), ("id,id\n1,2\n", "one name twice")] {
+    for (rows, why) in [("", "no header"), ("1,1\n1,2\n", "values in place of names")] {
         assert_eq!(import(&owner, "b", "format=csv", rows).await.problem().0, 422, "{why}");
     }
     let wide = vec!["c"; 2000].iter().enumerate().map(|(at, c)| format!("{c}{at}")).collect::<Vec<_>>().join(",");

@@ -34,6 +34,9 @@ use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::kv::object::Action;
 
+mod archive;
+mod columns;
+mod digits;
 pub(crate) mod exported;
 mod layout;
 pub mod row_write;
@@ -43,9 +46,11 @@ mod table;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod totals;
 mod unpack;
 mod values;
 mod workbook;
+mod wrapper;
 
 pub use text::is_web_page;
 
@@ -203,7 +208,7 @@ impl Imports {
         let (shape, disk) = (options.shape, Arc::clone(&self.disk));
         let read = worker::block("reading a file", move || {
             let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
-            let mut survey = Survey::of(&file, &shape)?;
+            let (shape, mut survey) = Survey::of_any_layout(&file, shape)?;
             survey.layout_notes.splice(..0, notes);
             Ok((file, shape, survey))
         });
@@ -337,11 +342,37 @@ struct Survey {
 }
 
 impl Survey {
+    /// Looks for rows inside a file that is one JSON object, and no row itself. The shape that it returns reads them.
+    fn of_any_layout(file: &File, shape: Shape) -> Result<(Shape, Self), NodeError> {
+        let plain = Self::of(file, &shape);
+        let key = shape.key.as_deref();
+        let is_one_object = match &plain {
+            Ok(survey) => survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER)),
+            Err(_no_export) => key.is_none(),
+        };
+        if shape.format != Format::Ndjson || !is_one_object || key.is_some_and(|key| key.contains(wrapper::INSIDE)) {
+            return Ok((shape, plain?));
+        }
+        let open = || {
+            let mut file = file;
+            file.rewind()?;
+            rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
+        };
+        let Some(key) = wrapper::key_inside(open, key).map_err(|error| unreadable(&error))? else {
+            return Ok((shape, plain?));
+        };
+        let note = format!("the file is one object, so the rows inside it were read, as with `--key '{key}'`");
+        let shape = Shape { key: Some(key), ..shape };
+        let mut survey = Self::of(file, &shape)?;
+        survey.layout_notes.push(note);
+        Ok((shape, survey))
+    }
+
     fn of(file: &File, shape: &Shape) -> Result<Self, NodeError> {
         let failed = |error: io::Error| unreadable(&error);
         let mut rows = open(file, shape).map_err(failed)?;
         let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
-        let mut survey = Self { columns: rows.columns().to_vec(), seed, layout_notes: rows.notes(), ..Self::default() };
+        let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
         let mut seen = HashSet::new();
         while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
             survey.rows += 1;
@@ -354,6 +385,7 @@ impl Survey {
             }
         }
         survey.digests = seen;
+        survey.layout_notes = rows.notes();
         survey.definition = rows.take_definition();
         Ok(survey)
     }
@@ -388,7 +420,8 @@ impl Survey {
                 let others = others.join(", ");
                 Err(NodeError::Unsuitable(format!(
                     "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. Choose the column \
-                     with the keys (`--key`): {others}. If you choose `{first}`, the last row of each key is stored"
+                     with the keys (`--key`): {others}. `--key A,B` joins several columns, and `--key :row` numbers the rows. \
+                     If you choose `{first}`, the last row of each key is stored"
                 )))
             }
             _ => Ok(()),
@@ -440,6 +473,14 @@ fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) 
     storing.finish()
 }
 
+/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. It blocks.
+pub(crate) fn needs_no_encoding(mut file: &File) -> io::Result<bool> {
+    file.rewind()?;
+    let plain = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
+    // The import reads the file again, and reports what else is wrong with it.
+    Ok(text::Text::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
+}
+
 /// Reads a file without a node.
 ///
 /// # Panics
@@ -447,6 +488,9 @@ fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) 
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
     let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
+    if format == Format::Ndjson {
+        let _refused = wrapper::key_inside(|| Ok(bytes), key);
+    }
     let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
     while let Ok(Some(row)) = rows.next_row() {
         for value in row.entry.into_iter().flat_map(|entry| entry.values) {
@@ -458,4 +502,10 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
             }
         }
     }
+}
+
+/// Reads bytes as each part of a workbook, and as a number format.
+pub fn read_as_workbook(bytes: &[u8]) {
+    archive::measure_in_all_roles(bytes);
+    let _code = digits::as_code("2035", &String::from_utf8_lossy(bytes));
 }

@@ -42,6 +42,8 @@ pub struct Layout {
     pub margin: usize,
     /// The header lacks the name of the first column, as R writes it.
     pub lacks_first_name: bool,
+    /// Columns with values right of the header's last name.
+    pub unnamed_columns: usize,
 }
 
 /// A row of the sample.
@@ -98,7 +100,7 @@ fn is_missing(field: &str) -> bool {
 }
 
 /// A number, date or time in any usual spelling.
-fn is_number(field: &str) -> bool {
+pub fn is_number(field: &str) -> bool {
     field.trim_start_matches(['+', '-', '.']).starts_with(|first: char| first.is_ascii_digit())
         && field.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,:/ %eETZ".contains(&byte))
 }
@@ -168,7 +170,96 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Res
     // Earlier releases stored one empty column under the name "" if another column was the key.
     let is_kept = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && other.is_none();
     layout.margin = if is_kept { 0 } else { margin };
+    if other.is_none() && !first_fits {
+        layout.unnamed_columns = unnamed_columns(&records, shape);
+    }
     Ok(layout)
+}
+
+/// How many columns right of the last name have values. The header of a CSV file must have empty fields for them, because
+/// a row that is longer than its header may have an unquoted separator.
+fn unnamed_columns(records: &[Record], shape: &Shape) -> usize {
+    let Some((header, rows)) = records.split_first() else { return 0 };
+    let widest = rows.iter().map(Record::width).max().unwrap_or(0);
+    let is_aligned = shape.sheet.is_some() || rows.iter().all(|row| row.fields.len() == header.fields.len());
+    let is_mostly_named = header.is_names() && header.filled() * 2 > widest;
+    if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
+}
+
+/// How many lines at the beginning are comments. They begin with `#`, but so do some headers.
+///
+/// # Errors
+/// Both the last of them and the line below it can be the header.
+pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<u32> {
+    let mut rest = sample;
+    // Each comment line, with the number of lines above it.
+    let mut comments = Vec::new();
+    let mut lines = 0;
+    while !rest.text.is_empty() {
+        let next = rest.below(1, shape)?;
+        let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
+        if text.starts_with(b"#") || text.starts_with(b"\"#") {
+            comments.push((lines, Sample { text, is_whole: true, ..rest }));
+        } else if !text.iter().all(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte)) {
+            break;
+        }
+        rest = next;
+        lines += 1;
+    }
+    let Some((above_last, last)) = comments.last().copied().filter(|_| !rest.text.is_empty()) else { return Ok(0) };
+    let Some(separator) = separator.or_else(|| table::separator_of(rest.text, rest.line).ok()) else { return Ok(0) };
+    let records = rest.records(separator);
+    let Some((first, rows)) = records.split_first() else { return Ok(0) };
+    let comments: Vec<_> = comments.iter().filter_map(|(_, line)| line.records(separator).into_iter().next()).collect();
+    match header_among(&comments, first, rows, shape.key.as_deref()) {
+        Some(HeaderAt::Top) => Ok(0),
+        Some(HeaderAt::LastComment) => Ok(above_last),
+        Some(HeaderAt::Below) => Ok(lines),
+        None => Err(refused(format!(
+            "line {} begins with `#`, and both it and line {} may be the header; say how many lines are above the \
+             header (`--skip-lines {}` or `--skip-lines {}`)",
+            last.line,
+            rest.line,
+            last.line - 1,
+            rest.line - 1
+        ))),
+    }
+}
+
+/// Where the header is in a file whose first lines begin with `#`.
+enum HeaderAt {
+    Top,
+    LastComment,
+    Below,
+}
+
+/// `marked` are the lines that begin with `#`, and `first` is the row below them. None if it is uncertain.
+fn header_among(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderAt> {
+    let Some((last, earlier)) = marked.split_last() else { return Some(HeaderAt::Below) };
+    let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
+    let is_as_wide = |line: &Record| first.fits(line.width());
+    let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
+    let is_sentence = |line: &Record| begins_as_text(line) && line.is_prose() && !first.is_prose();
+    if has_key(first) && !marked.iter().any(has_key) {
+        return Some(HeaderAt::Below);
+    }
+    // Such as `#rgb,name` above `#f00,red`: the mark belongs to a name and to keys.
+    let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
+    if are_rows && marked.first().is_some_and(|top| !begins_as_text(top) || !earlier.is_empty()) {
+        return Some(HeaderAt::Top);
+    }
+    if !is_as_wide(last) || is_sentence(last) && first.is_names() {
+        return Some(HeaderAt::Below);
+    }
+    if first.width() == 1 {
+        return match (is_number(first.field(0)) || has_key(last), earlier.is_empty()) {
+            (true, _) => Some(HeaderAt::LastComment),
+            (false, false) => Some(HeaderAt::Below),
+            (false, true) => None,
+        };
+    }
+    let is_header = has_key(last) || !first.is_names() || earlier.is_empty() && !first.heads_numbers(rows);
+    is_header.then_some(HeaderAt::LastComment)
 }
 
 /// Whether the first row can be the header of at least half of the rows.

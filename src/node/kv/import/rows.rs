@@ -8,11 +8,13 @@ use std::path::Path;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::kv::import::columns::{KeyPart, ROW_NUMBER};
 use crate::kv::import::layout::{Layout, SKIP_ADVICE, Sample};
 use crate::kv::import::table::{Fields, Table};
 use crate::kv::import::text::{Encoding, Text, ZIP_MAGIC, refused};
+use crate::kv::import::totals::Totals;
 use crate::kv::import::values::Values;
-use crate::kv::import::{exported, layout, table};
+use crate::kv::import::{columns, exported, layout, table, wrapper};
 use ringfort_base::codec::Blob;
 use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
@@ -44,7 +46,7 @@ impl Format {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
             // These are refused by their content, with advice. Many programs give plain text such a name.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
-            "ndjson" | "jsonl" | "json" => Some(Self::Ndjson),
+            "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
         }
     }
@@ -69,7 +71,8 @@ impl Format {
 #[derive(Debug, Clone)]
 pub struct Shape {
     pub format: Format,
-    /// The field whose text is the key. Without it CSV takes the first column, and JSON values are those of an export.
+    /// The field whose text is the key, several with commas between them, or `:row`. `results[].id` also names the array
+    /// with the rows. Without it CSV takes the first column, and JSON values are those of an export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
@@ -107,10 +110,12 @@ pub struct Rows<R> {
     definition: Option<exported::Origin>,
     /// Lines that were skipped before JSON values, whose reader counts from 1.
     skipped: u64,
+    /// Rows so far, also rejected ones.
+    count: u64,
 }
 
 enum Source<R> {
-    Table { table: Table<Text<R>>, header: Header },
+    Table { table: Table<Text<R>>, header: Header, totals: Box<Totals> },
     Keyed { values: Values<Text<R>>, key: String },
     Exported { values: Values<Text<R>>, is_first: bool },
 }
@@ -118,10 +123,16 @@ enum Source<R> {
 /// The columns of a table.
 struct Header {
     columns: Vec<String>,
-    key_at: usize,
-    /// The line of the header row.
-    line: u64,
+    key: Vec<KeyPart>,
+    /// What the report says about the layout.
+    notes: Vec<String>,
     layout: Layout,
+    /// The file begins with comment lines, so more of them may stand between its rows.
+    has_comments: bool,
+    /// Nobody said where the table is, so rows of totals are looked for too.
+    may_guess: bool,
+    /// The fields of the header row, also empty ones. None in a sheet, where each value stands below its own column.
+    fields: Option<usize>,
     /// The file has the mark of a spreadsheet, so `="007"` is the text 007.
     is_marked: bool,
 }
@@ -132,29 +143,26 @@ impl<R: Read> Rows<R> {
     /// # Errors
     /// Where it cannot be read, or something that is needed is missing.
     pub fn open(from: R, shape: &Shape, now_ms: u64) -> io::Result<Self> {
-        let mut text = Text::open(from, shape.encoding)?;
-        let skipped = shape.skip_lines.filter(|_| shape.format == Format::Ndjson).unwrap_or(0);
-        layout::skip_lines(&mut text, skipped, shape)?;
-        text.sample()?;
+        let (text, skipped) = open_text(from, shape)?;
         let source = match (shape.format, &shape.key) {
             (Format::Csv, _) => open_table(text, shape)?,
-            (Format::Ndjson, Some(key)) => {
-                Source::Keyed { values: Values::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() }
-            }
+            (Format::Ndjson, Some(key)) => match key.split_once(wrapper::INSIDE) {
+                Some((path, key)) => {
+                    Source::Keyed { values: Values::inside(text, IMPORT_ROW_BYTES_MAX, path), key: key.to_owned() }
+                }
+                None => Source::Keyed { values: Values::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() },
+            },
             (Format::Ndjson, None) => {
                 Source::Exported { values: Values::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
             }
         };
-        Ok(Self { source, now_ms, definition: None, skipped: skipped.into() })
+        Ok(Self { source, now_ms, definition: None, skipped: skipped.into(), count: 0 })
     }
 
-    /// What the report says about a layout that was detected.
+    /// What the report says about the layout, and about the rows so far.
     pub fn notes(&self) -> Vec<String> {
-        let Source::Table { header: Header { line, layout, .. }, .. } = &self.source else { return Vec::new() };
-        let title = format!("line {line} is the header; the text above it was skipped");
-        let unnamed = "the header has no name for the first column, so that column is stored under the name \"\"";
-        let notes = [(layout.title_lines > 0, title), (layout.lacks_first_name, unnamed.to_owned())];
-        notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect()
+        let Source::Table { header, totals, .. } = &self.source else { return Vec::new() };
+        header.notes.iter().cloned().chain(totals.notes()).collect()
     }
 
     /// The names of a table's columns; none for JSON.
@@ -176,18 +184,19 @@ impl<R: Read> Rows<R> {
     /// Where the file cannot be read any further.
     pub fn next_row(&mut self) -> io::Result<Option<Row>> {
         let read = match &mut self.source {
-            Source::Table { table, .. } => table.next_row()?,
+            Source::Table { table, header, totals } => next_data_row(table, header, totals)?,
             Source::Keyed { values, .. } | Source::Exported { values, .. } => values.next_value()?,
         };
         let Some(table::Row { line, is_too_long }) = read else { return Ok(None) };
+        self.count += 1;
         let entry = match &mut self.source {
             _ if is_too_long => {
                 let is_exported = matches!(self.source, Source::Exported { .. });
                 let mib = if is_exported { EXPORTED_LINE_BYTES_MAX } else { IMPORT_ROW_BYTES_MAX } >> 20;
                 Err((1, format!("the row has more than {mib} MiB; is a line end or a closing quote missing?")))
             }
-            Source::Table { table, header } => row_of(header, table.fields()),
-            Source::Keyed { values, key } => keyed(key, values.text()),
+            Source::Table { table, header, .. } => row_of(header, table.fields(), self.count),
+            Source::Keyed { values, key } => keyed(key, values.text(), self.count),
             Source::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
                     exported::check_first(values.text())?;
@@ -215,6 +224,33 @@ impl<R: Read> Rows<R> {
             }
         }
     }
+}
+
+/// The text of a file, and how many lines above JSON values were skipped.
+pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>, u32)> {
+    let mut text = Text::open(from, shape.encoding)?;
+    let skipped = shape.skip_lines.filter(|_| shape.format == Format::Ndjson).unwrap_or(0);
+    layout::skip_lines(&mut text, skipped, shape)?;
+    text.sample()?;
+    Ok((text, skipped))
+}
+
+/// Reads the next row that is neither a comment nor a total.
+fn next_data_row(
+    table: &mut Table<impl BufRead>,
+    header: &Header,
+    totals: &mut Totals,
+) -> io::Result<Option<table::Row>> {
+    while let Some(row) = table.next_row()? {
+        let fields = table.fields();
+        let may_be_comment = header.has_comments || fields.len() < header.columns.len();
+        if let Some(comment) = fields.get(0).filter(|first| may_be_comment && first.starts_with("# ")) {
+            totals.note_comment(row.line, comment);
+        } else if row.is_too_long || !totals.is_total(row.line, fields, header.may_guess) {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
 }
 
 fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
@@ -246,9 +282,14 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     text.consume(named_len);
     let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
     layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
+    let separator = shape.separator.or(named);
     let (begin, is_whole) = text.sample()?;
     let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + 1 };
-    let layout = layout::find(sample, shape.separator.or(named), shape)?;
+    let comments = if shape.skip_lines.is_none() { layout::comment_lines(sample, separator, shape)? } else { 0 };
+    layout::skip_lines(&mut text, comments, shape)?;
+    let (begin, is_whole) = text.sample()?;
+    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + u64::from(comments) + 1 };
+    let layout = layout::find(sample, separator, shape)?;
     let line = sample.line + u64::from(layout.title_lines);
     layout::skip_lines(&mut text, layout.title_lines, shape)?;
     let is_marked = text.is_marked();
@@ -269,14 +310,31 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     while columns.last().is_some_and(String::is_empty) {
         columns.pop();
     }
+    let mut notes = Vec::new();
+    if layout.title_lines + comments > 0 {
+        notes.push(format!("line {line} is the header; the text above it was skipped"));
+    }
+    if layout.lacks_first_name {
+        notes.push(
+            "the header has no name for the first column, so that column is stored under the name \"\"".to_owned(),
+        );
+    }
+    if layout.unnamed_columns > 0 {
+        let first = columns.len() + 1;
+        notes.push(format!(
+            "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other names \
+             stand above their values"
+        ));
+        columns.extend((first..first + layout.unnamed_columns).map(|number| format!("column_{number}")));
+    }
+    check_size(&columns)?;
+    notes.extend(columns::make_distinct(&mut columns));
     check_header(&columns)?;
-    let key_at = match &shape.key {
-        None => 0,
-        Some(key) => columns.iter().position(|column| column == key).ok_or_else(|| {
-            refused(format!("there is no column `{key}`; the header row has: {}", columns.join(", ")))
-        })?,
-    };
-    Ok(Source::Table { table, header: Header { columns, key_at, line, layout, is_marked } })
+    let key = columns::key_parts(shape.key.as_deref(), &columns)?;
+    let fields = shape.sheet.is_none().then_some(table.fields().len());
+    let may_guess = shape.skip_lines.is_none();
+    let header = Header { columns, key, notes, layout, has_comments: comments > 0, may_guess, fields, is_marked };
+    Ok(Source::Table { table, header, totals: Box::default() })
 }
 
 /// `sep=;`, which some programs write before the header for a spreadsheet, and its length.
@@ -289,11 +347,7 @@ fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
     }
 }
 
-/// Whether these can be the columns of a bucket.
-///
-/// # Errors
-/// Where there are too many, or two of one name.
-pub fn check_header(columns: &[String]) -> io::Result<()> {
+fn check_size(columns: &[String]) -> io::Result<()> {
     let (count, bytes) = (columns.len(), columns.iter().map(String::len).sum::<usize>());
     if count > IMPORT_COLUMNS_MAX {
         return Err(refused(format!("the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible")));
@@ -301,19 +355,28 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
     if bytes > IMPORT_HEADER_BYTES_MAX {
         return Err(refused(format!("the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible")));
     }
+    Ok(())
+}
+
+/// Whether these can be the columns of a bucket.
+///
+/// # Errors
+/// Where there are too many, or two of one name.
+pub fn check_header(columns: &[String]) -> io::Result<()> {
+    check_size(columns)?;
     let mut places = BTreeMap::new();
     for (at, column) in columns.iter().enumerate() {
         if let Some(before) = places.insert(column, at) {
             let (first, second) = (before + 1, at + 1);
             let same = format!("columns {first} and {second} of the header row have the same name, `{column}`");
-            return Err(refused(same));
+            return Err(refused(format!("{same}; {SKIP_ADVICE}")));
         }
     }
     Ok(())
 }
 
 /// A row as one JSON object of strings in header order.
-fn row_of(header: &Header, fields: &Fields) -> Result<Entry, Wrong> {
+fn row_of(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Wrong> {
     let (columns, margin) = (&header.columns, header.layout.margin);
     let width = margin + columns.len();
     let misfit = |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
@@ -321,28 +384,37 @@ fn row_of(header: &Header, fields: &Fields) -> Result<Entry, Wrong> {
     if fields.len() < width {
         return Err(misfit(fields.len()));
     }
-    if let Some(at) = (width..fields.len()).find(has_text) {
-        return Err(misfit(at));
+    // Such as a remark beside a table. A row that is longer than the header row may have an unquoted separator.
+    let unnamed: Vec<_> =
+        (width..fields.len()).filter(has_text).map(|at| (at, format!("column_{}", at - margin + 1))).collect();
+    let is_aligned = header.fields.is_none_or(|count| count == fields.len());
+    let are_few = columns.len() >= unnamed.len().max(2) && !unnamed.iter().any(|(_, name)| columns.contains(name));
+    if let Some((at, _)) = unnamed.first().filter(|_| !is_aligned || !are_few) {
+        return Err(misfit(*at));
     }
     if let Some(at) = (0..margin).find(has_text) {
         return Err((to_u64(at) + 1, "the header has no name for this column".to_owned()));
     }
-    let (mut key, mut body) = (Vec::new(), vec![b'{']);
-    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).enumerate() {
+    let text = |field: &str| if header.is_marked { shown(field) } else { field.to_owned() };
+    let mut body = vec![b'{'];
+    let beside = unnamed.iter().filter_map(|(at, name)| Some((name, fields.get(*at)?)));
+    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).chain(beside).enumerate() {
         let wrong = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
-        let field = if header.is_marked { shown(field) } else { field.to_owned() };
         if at > 0 {
             body.push(b',');
         }
         serde_json::to_writer(&mut body, column).map_err(wrong)?;
         body.push(b':');
-        serde_json::to_writer(&mut body, &field).map_err(wrong)?;
-        if at == header.key_at {
-            key = field.into_bytes();
-        }
+        serde_json::to_writer(&mut body, &text(field)).map_err(wrong)?;
     }
     body.push(b'}');
-    let key = Key::new(key).map_err(|error| (to_u64(margin + header.key_at) + 1, error.to_string()))?;
+    let part = |part: &KeyPart| match part {
+        KeyPart::Column(at) => text(fields.get(margin + at).unwrap_or_default()),
+        KeyPart::RowNumber => number.to_string(),
+    };
+    let key_at = if let Some(KeyPart::Column(at)) = header.key.first() { margin + at } else { 0 };
+    let key = Key::new(columns::join(&header.key.iter().map(part).collect::<Vec<_>>()))
+        .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
     Ok(Entry { key, values: vec![json(body)] })
 }
 
@@ -358,12 +430,24 @@ pub fn json(body: Vec<u8>) -> Action {
 }
 
 /// A JSON value with its key in a field: stored byte for byte.
-fn keyed(key: &str, text: &[u8]) -> Result<Entry, Wrong> {
-    let fields = fields_of(text)?;
-    let value = find(&fields, key).ok_or_else(|| (1, format!("there is no field `{key}`{}", deeper(&fields))))?;
-    let text_of_key = scalar(value).ok_or_else(|| (1, format!("the field `{key}` is neither text nor a number")))?;
-    let key = Key::new(text_of_key.into_bytes()).map_err(|error| (1, error.to_string()))?;
+fn keyed(key: &str, text: &[u8], number: u64) -> Result<Entry, Wrong> {
+    let key = key_of(&fields_of(text)?, key, number).map_err(|reason| (1, reason))?;
     Ok(Entry { key, values: vec![json(text.to_vec())] })
+}
+
+/// The key of the JSON row with this number. `key` names one field, or else several with commas between them.
+pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
+    let part = |name: &str| match find(fields, name) {
+        Some(value) => scalar(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
+        None if name == ROW_NUMBER => Ok(number.to_string()),
+        None => Err(format!("there is no field `{name}`")),
+    };
+    let parts = if key.contains(',') && find(fields, key).is_none() {
+        key.split(',').map(str::trim).map(part).collect::<Result<_, _>>()?
+    } else {
+        vec![part(key)?]
+    };
+    Key::new(columns::join(&parts)).map_err(|error| error.to_string())
 }
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
@@ -398,14 +482,6 @@ fn scalar(value: &RawValue) -> Option<String> {
         },
         Value::Null | Value::Bool(_) | Value::Array(_) => None,
     }
-}
-
-/// Where the rows are when a file is one object around them.
-fn deeper(fields: &JsonFields<'_>) -> String {
-    let around = fields.iter().find(|(_, value)| value.get().starts_with('[') && value.get().contains('{'));
-    let command =
-        |name: &str| format!("; if the rows are in its field `{name}`: `jq -c '.{name}[]' FILE` writes one a line");
-    around.map(|(name, _)| command(name)).unwrap_or_default()
 }
 
 /// The fields that could be a key.

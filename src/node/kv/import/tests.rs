@@ -7,6 +7,7 @@ use super::text::Encoding;
 use ringfort_proto::kv::object::Action;
 
 mod layouts;
+mod real;
 mod workbooks;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -125,7 +126,7 @@ fn a_bad_row_costs_itself_and_its_line_is_right() {
 fn a_header_that_is_none_is_refused_with_the_reason() {
     let refused = |file: &str| csv(file.as_bytes()).unwrap_err();
     assert!(refused("").contains("there is none"));
-    assert_eq!(refused("a,b,a\n1,2,3\n"), "columns 1 and 3 of the header row have the same name, `a`");
+    assert!(refused("1,b,1\n1,2,3\n").starts_with("columns 1 and 3 of the header row have the same name, `1`; if the"));
     assert!(refused("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
     assert!(
         refused("Inventory of 2024\n1;a\n2;b\n").starts_with("line 1 has one column, and the rows below it have 2")
@@ -168,8 +169,8 @@ fn a_key_is_found_where_programs_put_it() {
     assert_eq!(key("a.b", r#"{"a.b":"y","a":{"b":"x"}}"#), "1 y");
     assert_eq!(key("id", r#"{"id":1.50}"#), "1 1.5");
     assert!(key("id", r#"{"id":[]}"#).contains("neither text nor a number"));
-    let around = key("id", r#"{"total":1,"rows":[{"id":1}]}"#);
-    assert!(around.contains("there is no field `id`") && around.contains("jq -c '.rows[]' FILE"), "{around}");
+    assert_eq!(key("site, a.b", r#"{"site":"x","a":{"b":7}}"#), "1 x/7");
+    assert_eq!(key(":row", r#"{"a":1}"#), "1 1");
 }
 
 #[test]

@@ -2,27 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::io::{BufWriter, Read, Seek, Write};
-
-use zip::ZipArchive;
+use std::io::{BufWriter, Seek, Write};
 
 use crate::disk::DataDisk;
 use crate::error::NodeError;
 use crate::kv::import::rows::{Format, Shape};
-use crate::kv::import::text::{OTHER_SPREADSHEET, ZIP_ARCHIVE, ZIP_MAGIC, refused};
-use crate::kv::import::workbook;
+use crate::kv::import::text::{ZIP_MAGIC, refused};
+use crate::kv::import::{archive, workbook};
 use ringfort_base::compressed;
 use ringfort_base::compressed::{GZIP_MAGIC, ImportLimit};
-
-/// The parts of a workbook that calamine holds in memory, by the end of their names, with their limits in MiB.
-const HELD_PARTS: [(&str, u64); 5] =
-    [("sharedstrings.xml", 64), ("styles.xml", 16), ("workbook.xml", 16), ("theme1.xml", 4), (".rels", 4)];
-/// Bytes of XML from one tag to the next. The parser holds them in memory, and a spreadsheet's cell has 32,767 characters.
-const XML_TEXT_BYTES_MAX: usize = 4 << 20;
-/// Tags times the longest tag of the styles. calamine copies a font's name and a number format into each style that uses it.
-const STYLE_BYTES_MAX: usize = 256 << 20;
-/// What calamine needs for a style besides those texts, rounded up.
-const STYLE_BYTES: usize = 512;
 
 /// A file that [`super::rows::Rows`] can read.
 pub(crate) struct Unpacked {
@@ -61,9 +49,9 @@ fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked
         io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut plain)?;
         file = Temporary::finish(plain)?;
     }
-    check_archive(&file, limit)?;
+    archive::check(&file, limit)?;
     let mut csv = Temporary::create(disk, limit)?;
-    let (sheet, note) = workbook::write_csv(rewound(&file)?, shape.sheet.as_deref(), &mut csv)?;
+    let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
     let shape = Shape { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };
     Ok(Unpacked { file: Temporary::finish(csv)?, shape, notes: note.into_iter().collect() })
 }
@@ -71,67 +59,6 @@ fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked
 fn rewound(mut file: &File) -> io::Result<&File> {
     file.rewind()?;
     Ok(file)
-}
-
-/// Refuses a zip archive that is no workbook, or too large to give to calamine.
-fn check_archive(file: &File, limit: ImportLimit) -> io::Result<()> {
-    let damaged = |error| refused(format!("{ZIP_ARCHIVE}; if it is a workbook, it is damaged or cut off ({error})"));
-    let mut archive = ZipArchive::new(io::BufReader::new(file)).map_err(damaged)?;
-    let mut parts = Vec::new();
-    for at in 0..archive.len() {
-        let part = archive.by_index_raw(at).map_err(damaged)?;
-        parts.push((String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(), part.size()));
-    }
-    let has = |end: &str| parts.iter().any(|(name, _)| name.ends_with(end));
-    if !has("workbook.xml") {
-        let is_spreadsheet = has("workbook.bin") || has("mimetype") && has("content.xml");
-        return Err(refused(if is_spreadsheet { OTHER_SPREADSHEET } else { ZIP_ARCHIVE }.to_owned()));
-    }
-    limit.check(parts.iter().fold(0, |sum, (_, size)| size.saturating_add(sum)), workbook::AS_CSV)?;
-    for (at, (name, size)) in parts.iter().enumerate() {
-        let too_large = |what: String| refused(format!("the workbook's part {name} {what}; {}", workbook::AS_CSV));
-        if let Some((_, mib)) = HELD_PARTS.iter().find(|(end, mib)| name.ends_with(end) && *size > mib << 20) {
-            return Err(too_large(format!("has more than {mib} MiB")));
-        }
-        // The declared size may be a lie.
-        let mut part = archive.by_index(at).map_err(damaged)?.take(size + 1);
-        let mut xml = XmlSizes::default();
-        if io::copy(&mut part, &mut xml).map_err(workbook::damaged)? > *size {
-            return Err(workbook::damaged(format!("{name} is larger than declared")));
-        }
-        if name.ends_with(".xml") && xml.longest > XML_TEXT_BYTES_MAX {
-            return Err(too_large(format!("has a text of more than {} MiB", XML_TEXT_BYTES_MAX >> 20)));
-        }
-        if name.ends_with("styles.xml") && xml.tags.saturating_mul(xml.longest + STYLE_BYTES) > STYLE_BYTES_MAX {
-            return Err(too_large("has too many styles".to_owned()));
-        }
-    }
-    Ok(())
-}
-
-/// Counts the tags of XML, and measures the longest distance between two.
-#[derive(Default)]
-struct XmlSizes {
-    tags: usize,
-    longest: usize,
-    current: usize,
-}
-
-impl Write for XmlSizes {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        for (at, text) in bytes.split(|byte| *byte == b'<').enumerate() {
-            if at > 0 {
-                (self.tags, self.current) = (self.tags + 1, 0);
-            }
-            self.current += text.len();
-            self.longest = self.longest.max(self.current);
-        }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// A temporary file that stays within the limit and leaves the disk its reserve. Its errors carry a [`NodeError`].

@@ -1,5 +1,5 @@
 //! Values of a JSON file: one a line, as imports want them, or an array, or values over several lines, as other programs write
-//! them.
+//! them. The array may be a field of an object around it.
 
 use std::io;
 use std::io::BufRead;
@@ -7,6 +7,8 @@ use std::io::BufRead;
 use serde::de::IgnoredAny;
 
 use crate::kv::import::table::Row;
+use crate::kv::import::text::refused;
+use crate::kv::import::wrapper::Wrapper;
 
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +30,16 @@ pub struct Values<R> {
     /// Of the next byte, from 1.
     line: u64,
     text: Vec<u8>,
+    inside: Option<Inside>,
+}
+
+/// Where the reader is in a file whose rows are inside an object.
+struct Inside {
+    /// Of the array with the rows, such as `data.items`.
+    path: String,
+    wrapper: Wrapper,
+    is_open: bool,
+    was_found: bool,
 }
 
 impl<R: BufRead> Values<R> {
@@ -39,7 +51,47 @@ impl<R: BufRead> Values<R> {
         let sample = from.fill_buf()?;
         let in_array = sample.trim_ascii_start().starts_with(b"[");
         let layout = if in_array || is_cut(sample) { Layout::Brackets } else { Layout::Lines };
-        Ok(Self { from, bytes_max, layout, in_array, line: 1, text: Vec::new() })
+        Ok(Self { from, bytes_max, layout, in_array, line: 1, text: Vec::new(), inside: None })
+    }
+
+    /// Reads the elements of the array at this path. A file with several objects, such as pages, has one array in each.
+    pub fn inside(from: R, bytes_max: usize, path: &str) -> Self {
+        let inside = Inside { path: path.to_owned(), wrapper: Wrapper::default(), is_open: false, was_found: false };
+        Self {
+            from,
+            bytes_max,
+            layout: Layout::Brackets,
+            in_array: false,
+            line: 1,
+            text: Vec::new(),
+            inside: Some(inside),
+        }
+    }
+
+    /// Moves to the next element of the wanted arrays. False at the end of the file.
+    fn find_element(&mut self) -> io::Result<bool> {
+        let Some(inside) = &mut self.inside else { return Ok(true) };
+        loop {
+            if inside.is_open {
+                match self.from.fill_buf()?.first().copied() {
+                    None => return Err(refused(format!("the file ends inside the array `{}`", inside.path))),
+                    Some(b']') => inside.is_open = false,
+                    Some(byte) if byte == b',' || byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
+                    Some(_) => return Ok(true),
+                }
+                self.from.consume(1);
+                continue;
+            }
+            match inside.wrapper.next_array(&mut self.from, &mut self.line)? {
+                Some(path) if path == inside.path => {
+                    inside.is_open = true;
+                    inside.was_found = true;
+                }
+                Some(_) => inside.wrapper.skip_array(),
+                None if inside.was_found => return Ok(false),
+                None => return Err(refused(format!("the file has no array `{}`", inside.path))),
+            }
+        }
     }
 
     /// The text of the value that was read last.
@@ -53,6 +105,9 @@ impl<R: BufRead> Values<R> {
     /// Where the file cannot be read.
     pub fn next_value(&mut self) -> io::Result<Option<Row>> {
         loop {
+            if !self.find_element()? {
+                return Ok(None);
+            }
             let row = match self.layout {
                 Layout::Lines => self.read_line()?,
                 Layout::Brackets => self.read_brackets()?,
@@ -98,9 +153,14 @@ impl<R: BufRead> Values<R> {
             }
             let (mut used, mut is_over) = (0, false);
             for byte in chunk {
+                let between = depth == 0 && !in_text && (byte.is_ascii_whitespace() || b",]".contains(byte));
+                // What follows an element may be the end of its array.
+                if between && self.inside.is_some() {
+                    is_over = true;
+                    break;
+                }
                 used += 1;
                 self.line += u64::from(*byte == b'\n');
-                let between = depth == 0 && !in_text && (byte.is_ascii_whitespace() || b",]".contains(byte));
                 if row.is_none() && (between || *byte == b'[' && std::mem::take(&mut self.in_array)) {
                     continue;
                 }

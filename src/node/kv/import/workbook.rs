@@ -8,6 +8,8 @@ use std::io::{BufReader, Write};
 
 use calamine::{DataRef, ExcelDateTime, ExcelDateTimeType, Reader, SheetType, SheetVisible, Xlsx};
 
+use crate::kv::import::digits;
+use crate::kv::import::rows::Shape;
 use crate::kv::import::text::refused;
 
 /// The advice for a workbook beyond a limit.
@@ -16,6 +18,12 @@ pub const AS_CSV: &str = "save the sheet as \"CSV UTF-8\"";
 const COLUMNS_MAX: usize = 16_384;
 /// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
 const PADDED_FIELDS_MAX: usize = 2048;
+/// Of the texts in one row. A longer row could not be stored, and they are held in memory.
+const ROW_BYTES_MAX: usize = 16 << 20;
+/// A cover page has at most so many rows with text.
+const COVER_ROWS_MAX: usize = 30;
+/// Cells that are read to tell a cover page from a table.
+const GLANCE_CELLS: usize = 10_000;
 /// Sheets that a message names.
 const SHEETS_SHOWN: usize = 20;
 /// The calendar repeats after 400 years.
@@ -33,12 +41,12 @@ pub fn damaged(cause: impl Display) -> io::Error {
 ///
 /// # Errors
 /// The workbook is damaged, the sheet is missing or empty, or the writer failed.
-pub fn write_csv(file: &File, wanted: Option<&str>, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
+pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
     let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged)?;
     let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
     let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
     let names = || sheets.iter().map(|(name, _)| name);
-    if let Some(wanted) = wanted {
+    if let Some(wanted) = shape.sheet.as_deref() {
         // Spreadsheets do not tell sheet names apart by case.
         let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
         let name = names().find(|name| *name == wanted).or(found);
@@ -50,7 +58,12 @@ pub fn write_csv(file: &File, wanted: Option<&str>, to: &mut impl Write) -> io::
         return Ok((name.clone(), None));
     }
     // Sheets may share one part, so without a bound a small file could have it read again and again.
-    for (name, _) in sheets.iter().filter(|(_, is_visible)| *is_visible).take(SHEETS_SHOWN) {
+    let visible = sheets.iter().filter(|(_, is_visible)| *is_visible).map(|(name, _)| name);
+    let visible: Vec<_> = visible.take(SHEETS_SHOWN).collect();
+    for (at, name) in visible.iter().copied().enumerate() {
+        if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
+            check_no_cover(&mut workbook, name, later, shape.key.as_deref())?;
+        }
         if write_sheet(&mut workbook, name, to)? {
             let others = listed(names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {others}");
@@ -58,6 +71,67 @@ pub fn write_csv(file: &File, wanted: Option<&str>, to: &mut impl Write) -> io::
         }
     }
     Err(refused(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", listed(names()))))
+}
+
+/// The beginning of a sheet.
+#[derive(Default)]
+struct Glance {
+    /// How many cells with text each row has. Empty rows are left out.
+    filled: Vec<usize>,
+    /// A cell has the name of the key's column.
+    has_key: bool,
+}
+
+impl Glance {
+    fn of(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
+        let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
+        let mut glance = Self::default();
+        let mut last_row = None;
+        for _ in 0..GLANCE_CELLS {
+            let Some(cell) = cells.next_cell().map_err(damaged)? else { break };
+            let text = text_of(cell.get_value(), "", false);
+            if text.is_empty() {
+                continue;
+            }
+            let (row, _) = cell.get_position();
+            let is_same_row = last_row.replace(row) == Some(row);
+            match glance.filled.last_mut() {
+                Some(filled) if is_same_row => *filled += 1,
+                _ => glance.filled.push(1),
+            }
+            glance.has_key |= key == Some(&text);
+        }
+        Ok(glance)
+    }
+
+    /// A title, then a few lines of text or of labels with their values.
+    fn is_cover(&self) -> bool {
+        self.filled.first() == Some(&1)
+            && self.filled.len() <= COVER_ROWS_MAX
+            && self.filled.iter().all(|filled| *filled <= 2)
+            && !self.has_key
+    }
+
+    fn is_table(&self) -> bool {
+        self.filled.iter().filter(|filled| **filled >= 2).count() >= 2
+    }
+}
+
+/// Refuses a sheet that looks like the cover page of one of the later ones.
+fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
+    if !Glance::of(workbook, name, key)?.is_cover() {
+        return Ok(());
+    }
+    for other in later {
+        if Glance::of(workbook, other, None)?.is_table() {
+            return Err(refused(format!(
+                "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
+                 (`--sheet`): {name}, {}",
+                listed(later.iter().copied())
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn listed<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
@@ -72,7 +146,10 @@ fn listed<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
 fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> io::Result<bool> {
     let is_1904 = workbook.has_1904_epoch();
     let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
-    let (mut row, mut fields, mut widest) = (0, Vec::new(), 0);
+    let mut row = 0;
+    let mut row_bytes = 0;
+    let mut fields = Vec::new();
+    let mut widest = 0;
     while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged)? {
         let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
         let text = text_of(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
@@ -89,6 +166,11 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
             fields.clear();
             (row + 1..cell_row).try_for_each(|_| to.write_all(b"\n"))?;
             row = cell_row;
+            row_bytes = 0;
+        }
+        row_bytes += text.len();
+        if row_bytes > ROW_BYTES_MAX {
+            return Err(refused(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
         }
         fields.resize(fields.len().max(column + 1), Cow::Borrowed(""));
         widest = widest.max(fields.len());
@@ -124,11 +206,10 @@ fn text_of<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str>
         DataRef::Bool(true) => "TRUE".into(),
         DataRef::Bool(false) => "FALSE".into(),
         DataRef::Int(value) => value.to_string().into(),
-        // A format such as 00000 holds the leading zeros of postal codes and article numbers.
-        DataRef::Float(value) if *value >= 0.0 && value.fract() == 0.0 && format.bytes().all(|byte| byte == b'0') => {
-            format!("{:0>1$}", number(*value), format.len().min(255)).into()
+        DataRef::Float(value) => {
+            let number = number(*value);
+            digits::as_code(&number, format).unwrap_or(number).into()
         }
-        DataRef::Float(value) => number(*value).into(),
         DataRef::DateTime(value) if value.is_duration() => duration(value.as_f64()).into(),
         DataRef::DateTime(value) => date(value.as_f64(), format.contains(':'), is_1904).into(),
         DataRef::DateTimeIso(text) => text.replacen('T', " ", 1).into(),

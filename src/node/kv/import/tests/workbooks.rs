@@ -6,7 +6,7 @@ use zip::write::SimpleFileOptions;
 
 use super::{read, shape};
 use crate::disk::DataDisk;
-use crate::kv::import::rows::Format;
+use crate::kv::import::rows::{Format, Shape};
 use crate::kv::import::unpack::unpack;
 
 fn zipped(parts: &[(&str, &str)]) -> Vec<u8> {
@@ -34,12 +34,32 @@ fn workbook(rows: &str, more: &[(&str, &str)]) -> Vec<u8> {
     zipped(&[more, &parts].concat())
 }
 
+fn link(id: &str, kind: &str, to: &str) -> String {
+    format!(r#"<Relationship Id="{id}" Type="/relationships/{kind}" Target="{to}"/>"#)
+}
+
+/// A workbook whose main part is `xl/NAME`.
+fn linked(name: &str, sheets: &str, links: &str, more: &[(&str, &str)]) -> Vec<u8> {
+    let root = format!("<Relationships>{}</Relationships>", link("r", "officeDocument", &format!("xl/{name}")));
+    let parts = [
+        ("_rels/.rels", root.as_str()),
+        ("unused/workbook.xml", "<workbook/>"),
+        (&format!("xl/_rels/{name}.rels"), &format!("<Relationships>{links}</Relationships>")),
+        (&format!("xl/{name}"), &format!("<workbook><sheets>{sheets}</sheets></workbook>")),
+    ];
+    zipped(&[more, &parts].concat())
+}
+
 fn rows_of(bytes: &[u8]) -> Result<Vec<String>, String> {
+    rows_by(bytes, shape(Format::Ndjson, None))
+}
+
+fn rows_by(bytes: &[u8], shape: Shape) -> Result<Vec<String>, String> {
     let dir = tempfile::tempdir().unwrap();
     let disk = DataDisk::new(dir.path().to_owned(), 0);
     let mut file = disk.unnamed_file().unwrap();
     file.write_all(bytes).unwrap();
-    let mut unpacked = unpack(file, shape(Format::Ndjson, None), &disk).map_err(|error| error.to_string())?;
+    let mut unpacked = unpack(file, shape, &disk).map_err(|error| error.to_string())?;
     let mut text = Vec::new();
     unpacked.file.rewind().and_then(|()| unpacked.file.read_to_end(&mut text)).unwrap();
     read(&text, &unpacked.shape)
@@ -111,4 +131,76 @@ fn a_workbook_that_unpacks_too_far_is_refused() {
         let refused = rows_of(&file).unwrap_err();
         assert!(refused.contains(cause), "{cause}: {refused}");
     }
+}
+
+#[test]
+fn a_small_workbook_cannot_fill_the_memory_under_any_names() {
+    let sheet = r#"<sheet name="s" r:id="a"/>"#;
+    let to = |target: &str| link("a", "worksheet", target);
+    let of_sheet = |xml: &str| linked("main", sheet, &to("picture.png"), &[("xl/picture.png", xml)]);
+    let run = format!("<r><t>{}</t></r>", "x".repeat(1 << 20));
+    let strings = format!("<sst><si><t>{}</t></si></sst>", "x".repeat(3 << 20));
+    let parts: Vec<String> = (0..150).map(|number| format!("{number:060000}")).collect();
+    let files = [
+        (linked("workbook.xml", &sheet.repeat(300), &to(&"a".repeat(1 << 20)), &[]), "a path of more than 1024 bytes"),
+        (linked("main", &sheet.repeat(300), &to(&"a<".repeat(1 << 19)), &[]), "a path of more than 1024 bytes"),
+        (linked(&"a/".repeat(20_000), sheet, &to("s"), &[]), "a path of more than 1024 bytes"),
+        (linked("main", &sheet.repeat(10_001), &to("s"), &[]), "more than 10000 sheets"),
+        (linked("main", sheet, &to("s&#46;xml"), &[]), "an entity"),
+        (linked("main", sheet, &link("a", "chartsheet", "c"), &[("xl/c", &"<a>".repeat(100))]), "nested too deeply"),
+        (
+            workbook(
+                "",
+                &[("xl/styles.xml", &format!(r#"<name val="{}"/>{}"#, "x".repeat(1 << 20), "<xf/>".repeat(50)))],
+            ),
+            "too many styles",
+        ),
+        (of_sheet(&"<a>".repeat(100)), "nested too deeply"),
+        (of_sheet(&format!("<c><is>{}</is></c>", run.repeat(5))), "a text of more than 4 MiB"),
+        (of_sheet(&format!("<c><is></c>{}</is>", run.repeat(5))), "damaged"),
+        (
+            workbook(
+                &format!("<row>{}</row>", r#"<c t="s"><v>0</v></c>"#.repeat(6)),
+                &[("xl/sharedStrings.xml", &strings)],
+            ),
+            "row 1 has more than 16 MiB",
+        ),
+        (
+            workbook("", &parts.iter().map(|name| (name.as_str(), "")).collect::<Vec<_>>()),
+            "no list of parts ends within 8 MiB",
+        ),
+    ];
+    for (file, cause) in files {
+        let refused = rows_of(&file).unwrap_err();
+        assert!(refused.contains(cause), "{cause}: {}", &refused[..refused.len().min(300)]);
+    }
+}
+
+#[test]
+fn the_two_times_of_a_part_may_differ() {
+    let mut file = workbook(&format!("<row>{}</row><row>{}</row>", text("id"), text("a")), &[]);
+    file[10] ^= 1;
+    assert_eq!(rows_of(&file).unwrap(), [r#"2 a={"id":"a"}"#]);
+}
+
+#[test]
+fn a_cover_sheet_is_not_taken_for_the_table() {
+    let sheet = |rows: &[&[&str]]| {
+        let rows =
+            rows.iter().map(|cells| format!("<row>{}</row>", cells.iter().map(|it| text(it)).collect::<String>()));
+        format!("<worksheet><sheetData>{}</sheetData></worksheet>", rows.collect::<String>())
+    };
+    let table = sheet(&[&["id", "site"], &["a", "north"]]);
+    let with_first = |first: &str| {
+        let sheets = r#"<sheet name="Front" r:id="a"/><sheet name="Data" r:id="b"/>"#;
+        let links = link("a", "worksheet", "a.xml") + &link("b", "worksheet", "b.xml");
+        linked("workbook.xml", sheets, &links, &[("xl/a.xml", first), ("xl/b.xml", &table)])
+    };
+    let covered = with_first(&sheet(&[&["Sites"], &["Date", "March"]]));
+    let refused = rows_of(&covered).unwrap_err();
+    assert!(refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"), "{refused}");
+    let named = Shape { sheet: Some("Data".to_owned()), ..shape(Format::Csv, None) };
+    assert_eq!(rows_by(&covered, named), rows_of(&with_first(&table)));
+    let list = with_first(&sheet(&[&["serial"], &["s1"]]));
+    assert_eq!(rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(), [r#"2 s1={"serial":"s1"}"#]);
 }
