@@ -147,5 +147,5 @@ BackupFile = { name: text, bytes: count, at: text }
 Backups = { backups: [BackupFile] | null, unanswered: [SilentMachine],
   machines: [{ machine: text, url: text | null, dir: text | null, next: text | null, failure: text | null, backups: [BackupFile] }] }
 RestoreReport = { made: text, buckets: [text], stored: count, expired: count, users: count, tokens: count,
-    kept: [text] }
+    kept: [text], notes: [text] }
 ";

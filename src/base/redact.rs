@@ -54,6 +54,52 @@ pub fn addresses(text: &str) -> String {
     shown
 }
 
+/// Stands in a saved address for the value of a parameter that is a secret.
+const REMOVED: &str = "REMOVED";
+/// A parameter is taken for a secret if its name ends so, without dashes and underscores.
+const SECRET_ENDS: [&str; 10] = [
+    "sig",
+    "signature",
+    "token",
+    "secret",
+    "password",
+    "credential",
+    "apikey",
+    "accesskey",
+    "secretkey",
+    "subscriptionkey",
+];
+/// These count only as the whole name, because `zipcode` and `sortkey` are no secrets. Nor is `code=SE`.
+const SECRET_NAMES: [&str; 5] = ["key", "code", "pwd", "pass", "auth"];
+
+const SECRET_BYTES_MIN: usize = 6;
+
+fn is_secret(parameter: &str, value: &str) -> bool {
+    let name = parameter.to_ascii_lowercase().replace(['-', '_'], "");
+    SECRET_NAMES.contains(&name.as_str()) && value.len() >= SECRET_BYTES_MIN
+        || SECRET_ENDS.iter().any(|end| name.ends_with(end))
+}
+
+/// An address without the values of the parameters that are named like secrets. The others may say what to fetch.
+#[must_use]
+pub fn secret_parameters(address: &str) -> String {
+    let Some((place, query)) = address.split_once('?').filter(|(place, _)| place.contains("://")) else {
+        return address.to_owned();
+    };
+    let parameters = query.split('&').map(|parameter| match parameter.split_once('=') {
+        Some((name, value)) if is_secret(name, value) => format!("{name}={REMOVED}"),
+        _ => parameter.to_owned(),
+    });
+    format!("{place}?{}", parameters.collect::<Vec<_>>().join("&"))
+}
+
+/// The names of the parameters whose values [`secret_parameters`] removed.
+#[must_use]
+pub fn removed_parameters(address: &str) -> Vec<&str> {
+    let parameters = address.split(['?', '&']).skip(1).filter_map(|parameter| parameter.split_once('='));
+    parameters.filter(|(_, value)| *value == REMOVED).map(|(name, _)| name).collect()
+}
+
 /// Of whole addresses everything between the scheme and the host goes, whatever letters a password has, and every query.
 fn bare(text: &str) -> String {
     let (mut shown, mut rest) = (String::with_capacity(text.len()), text);

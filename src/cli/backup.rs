@@ -84,6 +84,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     for name in list("kept") {
         output::note(format_args!("{name} was there already and stays as it is"));
     }
+    list("notes").into_iter().for_each(output::note);
     if number("expired") > 0 {
         output::note(format_args!("{} values were left out, as their time is over", number("expired")));
     }

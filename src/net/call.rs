@@ -1,5 +1,5 @@
 //! A node's HTTP request to another server. Whoever defines one must not reach what only this machine reaches: so a call goes to
-//! loopback or to a host that the configuration names, and follows no redirect.
+//! loopback or to a host that the configuration names. Only a source follows redirects.
 
 pub mod session;
 
@@ -56,6 +56,19 @@ pub struct Endpoint {
     pub is_tls: bool,
 }
 
+/// Clouds hand out the credentials of a machine at such an address.
+#[must_use]
+pub fn is_link_local(address: &SocketAddr) -> bool {
+    match address.ip().to_canonical() {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    }
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 impl Endpoint {
     /// `may_call` has entries `HOST:PORT`.
     ///
@@ -74,8 +87,7 @@ impl Endpoint {
             return Err(FORM.to_owned());
         }
         let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-        let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        if !is_loopback && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
+        if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
             return Err(format!(
                 "tasks, sources and sinks call only their own machine, unless ringfort.toml has `may_call = [\"{named}\"]`"
             ));
@@ -83,13 +95,30 @@ impl Endpoint {
         Ok(Self { uri, host, port, is_tls })
     }
 
-    /// A name must not lead to a link-local address, where clouds hand out the credentials of a machine.
+    /// Where a redirect of this server leads.
+    ///
+    /// # Errors
+    /// For people. It quotes only the host and port of `url`.
+    pub fn redirected(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
+        let next = Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
+        if self.is_tls && !next.is_tls {
+            return Err("its new address has no HTTPS".to_owned());
+        }
+        // Otherwise a remote server could have this machine read from its local services.
+        if is_loopback(&next.host) && !is_loopback(&self.host) {
+            return Err("its new address is on this machine".to_owned());
+        }
+        Ok(next)
+    }
+
+    #[must_use]
+    pub fn has_origin_of(&self, other: &Self) -> bool {
+        (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
+    }
+
+    /// A name must not lead to a link-local address.
     fn may_lead_to(&self, address: &SocketAddr) -> bool {
-        let is_link_local = match address.ip().to_canonical() {
-            IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) => ip.is_unicast_link_local(),
-        };
-        !is_link_local || self.host.parse::<IpAddr>().is_ok()
+        !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
     /// Connects; `authorities` are the PEM certificates that HTTPS is checked by.

@@ -213,14 +213,15 @@ async fn a_mirror_holds_a_broken_file_back_until_it_is_approved() {
 }
 
 /// Answers every request with these bytes, and hangs up.
-pub async fn server_that_says(response: String) -> String {
+pub async fn server_that_says(response: impl Into<Vec<u8>>) -> String {
+    let response = response.into();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/rows", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (mut head, mut stream) = (String::new(), BufReader::new(stream));
             while stream.read_line(&mut head).await.unwrap_or(0) > 2 {}
-            let _gone = stream.write_all(response.as_bytes()).await;
+            let _gone = stream.write_all(&response).await;
         }
     });
     url
@@ -238,7 +239,7 @@ async fn what_does_not_arrive_whole_stores_nothing_and_says_why() {
         (says("content-length: 9999\r\n").await, "broke off"),
         (says("").await, "no length"),
         (site.nginx.url("huge.csv"), "1 GiB"),
-        (site.nginx.url("moved"), "no redirect"),
+        (site.nginx.url("moved"), "may_call"),
         (site.nginx.url("private/s.csv"), "check the source's secret"),
         (site.nginx.url("late.csv"), "404"),
         ("late.csv".to_owned(), "No such file"),
@@ -376,7 +377,7 @@ async fn secrets_and_file_content_reach_only_who_may_define_and_a_restore_pauses
     let other = Node::start(&site.dir.path().join("e")).await;
     assert_eq!(call(&other.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
     let (before, restored) = (get(&site.client, "sources/s").await, get(&other.owner(), "sources/s").await);
-    assert_eq!(restored["definition"], before["definition"]);
+    assert_eq!(restored["definition"].to_string(), before["definition"].to_string().replace("=hidden", "=REMOVED"));
     assert_eq!(json!([restored["state"], restored["has_secret"], restored["runs"]]), json!(["paused", false, []]));
     assert_equals(&other.owner(), "s", &rows(0..5)).await;
 }
@@ -511,4 +512,53 @@ async fn a_source_heeds_retry_after() {
     let failed = async || Some(get(&site.client, "sources/s").await).filter(|it| it["failure"].is_string());
     assert_fails(&eventually("the end of the try", failed).await, "429");
     assert!(began.elapsed().as_secs() >= 4, "{:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn a_source_follows_redirects_and_sends_its_secret_only_to_its_own_server() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", rows(0..2));
+    site.nginx.serve("private/s.csv", rows(0..3));
+    let secret = json!({ "secret": TOKEN });
+    assert_eq!(counts(&create(&site.client, "own", &site.nginx.url("private/moved"), secret.clone()).await)[0], 3);
+    let to = async |path| {
+        server_that_says(format!("HTTP/1.1 302 Found\r\nlocation: {}\r\n\r\n", site.nginx.url(path))).await
+    };
+    assert_eq!(counts(&create(&site.client, "other", &to("s.csv#rows").await, secret.clone()).await)[0], 2);
+    for (name, from, cause) in
+        [("leaks", to("private/s.csv").await, "401"), ("circle", site.nginx.url("circle"), "more than 5 times")]
+    {
+        define(&site.client, name, &from, secret.clone()).await;
+        let failed =
+            async || Some(get(&site.client, &format!("sources/{name}")).await).filter(|it| it["failure"].is_string());
+        assert_fails(&eventually(cause, failed).await, cause);
+    }
+}
+
+#[tokio::test]
+async fn the_charset_of_a_server_counts_for_a_file_that_is_not_utf_8() {
+    let site = Site::start().await;
+    for (name, file) in [("windows", b"id,ort\n1,K\xf6ln\n".as_slice()), ("unicode", "id,ort\n1,Köln\n".as_bytes())] {
+        let head = format!(
+            "HTTP/1.1 200 OK\r\ncontent-type: text/csv; Charset=\"windows-1252\"\r\ncontent-length: {}\r\n\r\n",
+            file.len()
+        );
+        create(&site.client, name, &server_that_says([head.as_bytes(), file].concat()).await, Value::Null).await;
+        assert_eq!(get(&site.client, &format!("kv/{name}/1")).await["ort"], "Köln");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_leaves_out_the_secret_of_an_address_and_a_restore_says_so() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", rows(0..2));
+    create(&site.client, "s", &site.nginx.url("s.csv?year=2026&X-Amz-Signature=s3cret"), Value::Null).await;
+    let sink = json!({ "buckets": ["s"], "to": site.nginx.url("in?code=s3cret") });
+    assert_eq!(ask(&site.client, "PUT", "sinks/erp", sink).await.status, 201);
+    let backup = call(&site.client, "GET", "/v1/backup", &[], "").await.body;
+    let text = std::io::read_to_string(flate2::read::MultiGzDecoder::new(&backup[..])).unwrap();
+    assert!(!text.contains("s3cret") && text.contains("year=2026"), "{text}");
+    let fresh = Node::start(&site.dir.path().join("fresh")).await;
+    let notes = call(&fresh.owner(), "POST", "/v1/restore", &[], backup).await.json()["notes"].to_string();
+    assert!(notes.contains("source s lacks the secret `X-Amz-Signature`") && notes.contains("sink erp"), "{notes}");
 }

@@ -152,7 +152,11 @@ impl Backups {
             tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
             sources: state
                 .sources()
-                .map(|(name, source, task)| (name.clone(), source.definition.document(&task.definition)))
+                .map(|(name, source, task)| {
+                    let mut document = source.definition.document(&task.definition);
+                    document.from = ringfort_base::redact::secret_parameters(&document.from);
+                    (name.clone(), document)
+                })
                 .collect(),
         };
         let mut writer = Writer::default();

@@ -9,7 +9,7 @@ use super::{AT_ONCE, Fed, SinkService, feeds_of};
 use crate::access::Caller;
 use crate::error::NodeError;
 use crate::kv::list::Range;
-use ringfort_base::{codec, time};
+use ringfort_base::{codec, redact, time};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
@@ -44,7 +44,8 @@ pub(crate) struct Undelivered {
 /// Without their secrets. The link to a second site is not saved.
 pub(crate) fn documents(state: &State) -> BTreeMap<String, Document> {
     let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
-    sinks.map(|(name, sink)| (name.clone(), sink.document())).collect()
+    let public = |document: Document| Document { to: redact::secret_parameters(&document.to), ..document };
+    sinks.map(|(name, sink)| (name.clone(), public(sink.document()))).collect()
 }
 
 pub(crate) fn walks(state: &State) -> Vec<Undelivered> {

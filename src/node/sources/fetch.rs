@@ -11,8 +11,10 @@ use hyper::{Method, StatusCode, header};
 use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use url::Url;
 
 use crate::disk::DataDisk;
+use crate::kv::import::text::Encoding;
 use crate::settings::Settings;
 use crate::sources::run::Failure;
 use crate::worker;
@@ -30,6 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Enough of a file's beginning to tell its format, also through gzip.
 const HEAD_BYTES: usize = 64 * 1024;
 const PIECE_BYTES: u64 = 256 * 1024;
+const REDIRECTS_MAX: usize = 5;
 const PIECES_AHEAD: usize = 4;
 /// A longer ETag is not kept; the hash then tells an unchanged file.
 const ETAG_BYTES_MAX: usize = 256;
@@ -41,6 +44,8 @@ type PieceSender = mpsc::Sender<io::Result<Bytes>>;
 pub(super) struct Facts {
     pub(super) head: Vec<u8>,
     pub(super) etag: Option<String>,
+    /// The `charset` of the server's `Content-Type`.
+    pub(super) charset: Option<Encoding>,
     /// The last byte that is not the zero half of a UTF-16 character.
     last: u8,
     bytes: u64,
@@ -114,14 +119,47 @@ pub(super) async fn fetch(
     Ok(facts?.map(|facts| (file, facts)))
 }
 
+/// The server's answer, after its redirects. The secret goes only to the source's own scheme, host and port.
 async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Result<Response, Failure> {
-    let endpoint = Endpoint::new(&source.definition.from, &settings.may_call).map_err(unreachable)?;
+    let mut url = source.definition.from.clone();
+    let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
+    let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
+    for _ in 0..=REDIRECTS_MAX {
+        let response = get(&endpoint, etag, secret).await?;
+        if !matches!(response.status.as_u16(), 301..=303 | 307 | 308) {
+            return Ok(response);
+        }
+        // The message quotes only the host of `Location`, because its path or query may be a secret.
+        let refused =
+            |why: &str| Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.status));
+        url = location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
+        let next = endpoint.redirected(&url, &settings.may_call).map_err(|why| refused(&why))?;
+        secret = secret.filter(|_| next.has_origin_of(&endpoint));
+        endpoint = next;
+    }
+    Err(Failure::new(Trouble::Denied, format!("the server redirects more than {REDIRECTS_MAX} times")))
+}
+
+fn location(from: &str, response: &Response) -> Option<String> {
+    let location = std::str::from_utf8(response.headers.get(header::LOCATION)?.as_bytes()).ok()?;
+    let mut url = Url::parse(from).ok()?.join(location).ok()?;
+    url.set_fragment(None);
+    Some(url.into())
+}
+
+fn charset(content_type: &str) -> Option<Encoding> {
+    let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
+    let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
+    Encoding::named(name.trim().trim_matches('"'))
+}
+
+async fn get(endpoint: &Endpoint, etag: Option<&str>, secret: Option<&str>) -> Result<Response, Failure> {
     let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
     let authorities = if endpoint.is_tls { load().await?.map_err(unreachable)? } else { Vec::new() };
     let stream = endpoint.connect(authorities).await.map_err(unreachable)?;
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
-    if let Some(secret) = source.secret.as_ref().map(|secret| secret.reveal().trim()) {
+    if let Some(secret) = secret {
         headers
             .push(("authorization", if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") }));
     }
@@ -133,14 +171,11 @@ fn stalled() -> String {
     format!("the server sent nothing for {} s", STALL_TIMEOUT.as_secs())
 }
 
-/// Quotes neither the body nor `Location`: both may repeat the secret.
+/// Does not quote the body, which may repeat the secret.
 fn refusal(status: StatusCode) -> Failure {
     let says = format!("the server answers {status}");
     match status.as_u16() {
         404 | 408 | 429 | 500.. => unreachable(says),
-        _ if status.is_redirection() => {
-            Failure::new(Trouble::Denied, format!("{says}; a source follows no redirect, so give the final URL"))
-        }
         401 | 403 => Failure::new(Trouble::Denied, format!("{says}; check the source's secret")),
         _ => Failure::new(Trouble::Denied, says),
     }
@@ -167,7 +202,7 @@ async fn download(
     let text = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
     check_size(text(header::CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
     let etag = text(header::ETAG).filter(|etag| etag.len() <= ETAG_BYTES_MAX).map(str::to_owned);
-    let mut facts = Facts { etag, ..Facts::default() };
+    let mut facts = Facts { etag, charset: text(header::CONTENT_TYPE).and_then(charset), ..Facts::default() };
     loop {
         let piece = timeout(STALL_TIMEOUT, response.piece()).await.unwrap_or_else(|_late| Err(stalled()));
         let cut = |reason| Failure::new(Trouble::CutOff, format!("after {} bytes: {reason}", facts.bytes));

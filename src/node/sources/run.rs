@@ -126,7 +126,12 @@ impl Attempt<'_> {
     /// Brings the bucket in step with a file.
     async fn follow(&mut self, file: File, facts: Facts) -> Result<(), Failure> {
         let (definition, hash) = (&self.source.definition, facts.hash());
-        let options = ImportOptions { shape: shape(definition, &facts.head)?, existing: ExistingRow::Replace };
+        let mut shape = shape(definition, &facts.head)?;
+        // Many servers name Latin-1 for every file, so their word counts only for a file that is not UTF-8.
+        if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
+            shape.encoding = facts.charset;
+        }
+        let options = ImportOptions { shape, existing: ExistingRow::Replace };
         let mut surveyed = self.sources.imports.survey(file, options).await?;
         let keys = surveyed.take_keys();
         let is_mirror = definition.mode == Mode::Mirror;
@@ -206,6 +211,13 @@ impl Attempt<'_> {
         }
         Ok(())
     }
+}
+
+async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
+    const DOING: &str = "reading the file of a source";
+    let failed = |source| NodeError::Io { doing: DOING, source };
+    let file = file.try_clone().map_err(failed)?;
+    crate::worker::block(DOING, move || crate::kv::import::needs_no_encoding(&file).map_err(failed)).await
 }
 
 fn shape(definition: &Definition, head: &[u8]) -> Result<Shape, Failure> {

@@ -23,7 +23,9 @@ impl Nginx {
             r#"daemon off; master_process off; pid pid; error_log stderr; events {{}}
             http {{ {temp} access_log access.log; server {{ listen 127.0.0.1:{port}; root www;
                 location /private/ {{ if ($http_authorization != "Bearer {TOKEN}") {{ return 401; }} }}
-                location /moved {{ return 302 /elsewhere; }}
+                location /moved {{ return 302 http://192.0.2.1/elsewhere; }}
+                location /private/moved {{ return 302 ../private/s.csv; }}
+                location /circle {{ return 307 /circle; }}
             }} }}"#
         );
         std::fs::create_dir_all(dir.path().join("www/private")).unwrap();

@@ -62,6 +62,18 @@ pub struct RestoreReport {
     pub tokens: u64,
     /// Users, tokens, tasks and documents of a name that was taken already, and settings that stay as they are here.
     pub kept: Vec<String>,
+    /// What the operator has to add.
+    pub notes: Vec<String>,
+}
+
+impl RestoreReport {
+    fn note_removed(&mut self, what: &str, address: &str) {
+        let names = ringfort_base::redact::removed_parameters(address).join("`, `");
+        if !names.is_empty() {
+            self.notes
+                .push(format!("the address of {what} lacks the secret `{names}`; set it again before you resume it"));
+        }
+    }
 }
 
 /// A backup that was checked and can be restored here.
@@ -339,6 +351,7 @@ impl Backups {
             report.kept.push(format!("source {name}"));
             return Ok(());
         }
+        report.note_removed(&format!("source {name}"), &saved.from);
         let (definition, task) = (saved.parse()?, saved.task(&name)?);
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
         self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
@@ -357,6 +370,7 @@ impl Backups {
             if self.control.state().sink(&name).is_ok() {
                 report.kept.push(format!("sink {name}"));
             } else {
+                report.note_removed(&format!("sink {name}"), &saved.to);
                 self.sinks.restore(caller, name.clone(), saved).await?;
                 restored.push(name);
             }
