@@ -42,7 +42,7 @@ impl TaskService {
             let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
             let to_do = format!(
                 "Read the program's answer in the task's ledger (`ringfort task runs {first}`). The alarm ends when a run \
-                 succeeds, or when you pause the task."
+                 succeeds, when a program runs a task that should always run, or when you pause the task."
             );
             Some(Finding::new(Code::TaskFailing, subject, named.chain(more).collect::<Vec<_>>().join(" "), to_do))
         };

@@ -11,6 +11,9 @@ const RESTARTS: usize = 3;
 /// within this time.
 const RESTARTS_MS: u64 = 10 * 60_000;
 
+/// A service manager starts a command again within this time.
+const WITHOUT_PROGRAM_MS: u64 = 30_000;
+
 /// How a run ended, in words of our own.
 #[must_use]
 pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
@@ -39,6 +42,11 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
     if task.definition.is_always() {
         let is_recent_failure =
             |end: &&End| end.outcome == Outcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS;
+        let since_ms = ends.clone().next().map_or(0, |end| end.at_ms).max(task.cursor_ms).max(task.resumed_ms);
+        // Also a time in the future, which a wrong clock has left, must not hide it.
+        if task.current().is_none() && now_ms.abs_diff(since_ms) >= WITHOUT_PROGRAM_MS {
+            return Some("it should always run, and no program runs it".to_owned());
+        }
         return ends.take_while(is_recent_failure).nth(RESTARTS - 1).and_then(words);
     }
     let unreached = task.run.as_ref().filter(|run| {

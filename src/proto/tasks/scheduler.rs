@@ -28,6 +28,9 @@ const TASK_STARTS_PER_S_MAX: usize = 20;
 /// A leader that stood still or had no majority for this long may have missed heartbeats, and counts silence anew.
 const LEADER_GAP_MS_MAX: u64 = 1500;
 
+/// A waiting program takes over within this time after the holder's patience. Without one the try ends by itself.
+const SUCCESSOR_MS: u64 = 1000;
+
 /// What nodes ask the scheduler. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
@@ -425,7 +428,10 @@ impl Timers {
                 let is_last = !definition.is_always()
                     && (current.number >= definition.tries || is_old(current) || (task.paused && !by_hand));
                 let must_stop = self.must_stop(task, now);
-                if self.patience_left_ms(current, now) == 0 && (is_last || must_stop) {
+                let silent_ms = now.steady_ms.saturating_sub(self.beat_ms);
+                let has_no_successor =
+                    definition.is_always() && silent_ms >= current.holder.patience_ms() + SUCCESSOR_MS;
+                if self.patience_left_ms(current, now) == 0 && (is_last || must_stop || has_no_successor) {
                     self.is_revoked = true;
                     let note = if must_stop && !definition.is_always() {
                         over_limit(definition.limit_ms)

@@ -62,7 +62,7 @@ pub struct Task {
     /// When the last pause ended.
     pub resumed_ms: u64,
     /// Only later ticks are still to do.
-    cursor_ms: u64,
+    pub(super) cursor_ms: u64,
     /// The cursor before it was last moved back.
     set_aside_ms: u64,
     /// A schedule that was replaced, with the times after and until which its ticks still need their row.

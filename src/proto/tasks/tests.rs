@@ -333,3 +333,20 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
     assert_eq!(Row::decode(&stored[2]), Some((row.clone(), Some("n1".to_owned()))));
     assert_eq!(stored.map(|bytes| codec::hex(&bytes)).join("\n"), include_str!("golden_v1.hex").trim());
 }
+
+#[test]
+fn a_task_that_should_always_run_fails_until_a_program_runs_it_again() {
+    let mut site = Site::new(json!({ "always": true }));
+    let failure = |site: &Site| super::health::failure(site.task(), site.now.wall_ms);
+    site.wait(1);
+    site.take("a").unwrap();
+    // Its program dies without a word.
+    site.wait(12);
+    assert!(site.task().current().is_none() && failure(&site).is_none());
+    for seconds in [31, 3600] {
+        site.wait(seconds);
+        assert_eq!(failure(&site).as_deref(), Some("it should always run, and no program runs it"));
+    }
+    site.take("b").unwrap();
+    assert_eq!(failure(&site), None);
+}
