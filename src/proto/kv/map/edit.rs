@@ -15,6 +15,8 @@ use crate::mutant::Mutant;
 pub(super) const RESET_KEPT_MS: u64 = 30 * 86_400_000;
 /// Removed totals that one record remembers.
 const RESETS_MAX: usize = 2000;
+/// Bytes of the names of removed fields that one record keeps for them.
+const REMOVED_NAMES_BYTES_MAX: usize = super::BYTES_MAX;
 
 pub(super) struct Write<'w> {
     pub(super) dot: Dot,
@@ -191,15 +193,41 @@ impl Field {
         taken.into_iter().for_each(|part| self.push(write.item(part)));
     }
 
-    /// Forgets removed totals that are old or too many, unless their actor has gone on with them.
+    /// Forgets removed totals that are old, too many or too heavy, unless their actor has gone on with them.
     pub(super) fn forget_resets(&mut self, now: Stamp) {
         let mut stamps = Vec::new();
         self.visit(&mut |item| stamps.extend(matches!(item.part, Part::Reset { .. }).then_some(item.stamp)));
-        stamps.sort_unstable();
-        let crowded_out = stamps.iter().rev().nth(RESETS_MAX).copied().unwrap_or(Stamp(0));
-        if !stamps.is_empty() {
-            self.forget_resets_before(crowded_out.max(Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16))));
+        if stamps.is_empty() {
+            return;
         }
+        stamps.sort_unstable();
+        let too_many = stamps.iter().rev().nth(RESETS_MAX).copied();
+        let too_old = Stamp(now.0.saturating_sub(RESET_KEPT_MS << 16));
+        self.forget_resets_before(too_many.max(self.last_too_heavy()).map_or(too_old, |stamp| stamp.max(too_old)));
+    }
+
+    /// The removal at which the names of removed fields pass their limit, counted from the latest.
+    fn last_too_heavy(&self) -> Option<Stamp> {
+        let mut names = Vec::new();
+        self.list_removed_names(&mut names);
+        names.sort_unstable();
+        let mut sum = 0;
+        let passes_limit = |(_, bytes): &(Stamp, usize)| {
+            sum += bytes;
+            sum > REMOVED_NAMES_BYTES_MAX
+        };
+        names.into_iter().rev().find(passes_limit).map(|(stamp, _)| stamp)
+    }
+
+    /// Adds the length of each removed field's name, with its latest removal. Returns that of this field.
+    fn list_removed_names(&self, names: &mut Vec<(Stamp, usize)>) -> Stamp {
+        let mut latest = self.items.last().map_or(Stamp(0), |item| item.stamp);
+        for (name, child) in &self.children {
+            let stamp = child.list_removed_names(names);
+            names.extend((!child.is_there()).then_some((stamp, name.len())));
+            latest = latest.max(stamp);
+        }
+        latest
     }
 
     fn forget_resets_before(&mut self, stamp: Stamp) {

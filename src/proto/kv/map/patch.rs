@@ -169,6 +169,14 @@ impl Patch {
         }
     }
 
+    /// Whether it has `least` or `most`. Its answer then tells something of the stored number.
+    #[must_use]
+    pub fn has_bound(&self) -> bool {
+        self.edits
+            .iter()
+            .any(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
+    }
+
     /// Reads a JSON merge patch.
     ///
     /// # Errors

@@ -257,6 +257,17 @@ fn removed_counters_leave_nothing_after_a_month() {
 }
 
 #[test]
+fn the_names_of_removed_counters_have_a_bounded_weight() {
+    let mut owner = Owner::new(1);
+    for round in 0..20 {
+        let path = |number| format!("/{round}-{number:0>240}").repeat(patch::DEPTH_MAX);
+        owner.patch((0..100).map(|number| (path(number), json!({ "add": 1 }))).collect());
+        owner.does(Action::Delete);
+    }
+    assert!(owner.object.bytes_about() < 3 * BYTES_MAX, "{} bytes", owner.object.bytes_about());
+}
+
+#[test]
 fn an_expired_record_begins_again() {
     let (mut owner, add) = (Owner::new(1), operations(&json!({ "n": { "add": 1 } })).living(Some(1000)));
     assert_eq!(owner.does(add.clone()).does(add.clone()).shows(), json!({ "n": 2 }));
