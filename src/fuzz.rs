@@ -236,6 +236,12 @@ pub fn names(bytes: &[u8]) {
         assert!(schedule.next(NOW_MS).is_none_or(|tick_ms| tick_ms > NOW_MS));
     }
     let _times = (entry::parse_hour(&text), ringfort_proto::documents::parse_time("at", &text));
+    if let Some(period) = ringfort_proto::typed_time::Period::parse_or_ago(&text, 1_800_000_000_000) {
+        assert!(period.first_ms <= period.last_ms);
+    }
+    let _commas = (index::Type::NumberWithComma.value(&text), index::numbers::amount(&text));
+    let _sizes = ringfort_base::size::parse_limit(&text);
+    let _address = ringfort_base::redact::removed_parameters(&ringfort_base::redact::secret_parameters(&text)).len();
     let _ids = (EventId::parse(&text), invite::Code::parse(&text), invite::split_line(&text));
     let _positions = (index::Type::Number.value(&text), index::Type::Text.value(&text), index::key_of(bytes));
     let _records = (Change::decode(bytes), presence::Row::decode(bytes), Frame::<Call>::decode(bytes));
@@ -247,7 +253,8 @@ pub fn routes(bytes: &[u8]) {
     let (path, table) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let Ok(table) = Table::parse(table) else { return };
     assert_eq!(Table::parse(table.text().as_bytes()).map(|read| read.text()), Ok(table.text()));
-    let _target = table.find(path).map(|(_, rule)| rule.target(path));
+    let sent = String::from_utf8_lossy(path);
+    let _target = table.find(&ringfort_proto::documents::routes::decoded(&sent)).map(|(_, rule)| rule.target(&sent));
 }
 
 /// What comes on a connection: a simple request is taken from its front, and anything else stays for the HTTP library.
@@ -303,11 +310,14 @@ pub fn framing(bytes: &[u8]) {
 /// A CSV file.
 pub fn import_csv(bytes: &[u8]) {
     import::read_all(bytes, Format::Csv, None);
+    import::read_all(bytes, Format::Csv, Some("id,:row"));
+    import::read_as_workbook(bytes);
 }
 
 /// An NDJSON file, once with keys in a field and once as an export writes it.
 pub fn import_ndjson(bytes: &[u8]) {
     import::read_all(bytes, Format::Ndjson, Some("id"));
+    import::read_all(bytes, Format::Ndjson, Some("rows[].id,:row"));
     import::read_all(bytes, Format::Ndjson, None);
 }
 

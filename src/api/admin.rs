@@ -187,8 +187,9 @@ pub async fn add_token(
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let rights = document.rights()?;
     let (scopes, only) = (rights.scopes.clone(), rights.only.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let (id, secret) = node.add_token(&caller, &document.name, rights, ttl_ms).await?;
-    let answer = json!({ "id": id, "name": document.name, "scopes": scopes, "only": only, "token": secret.reveal() });
+    let (id, secret) = node.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
+    let warnings = node.state().warnings_of_token(&rights);
+    let answer = json!({ "id": id, "name": document.name, "scopes": scopes, "only": only, "token": secret.reveal(), "warnings": warnings });
     Ok((StatusCode::CREATED, Json(answer)))
 }
 
@@ -309,7 +310,7 @@ Claim = { code: text | null, url: text }
 LinkMade = { url: text, path: text, expires: time }
 LinkWish = { user: name, ttl?: duration }
 PasswordWish = { current: text, new: password }
-TokenMade = { id: count, name: name, scopes: scopes, only: only, token: text }
+TokenMade = { id: count, name: name, scopes: scopes, only: only, token: text, warnings: [text] }
 TokenWish = { name: token_name, scopes: scopes, only?: only, ttl?: duration }
 Tokens = { tokens: [{ id: count, name: name, scopes: scopes, only: only, made: time, expires: time | null }] }
 UserMade = { name: name, scopes: scopes }

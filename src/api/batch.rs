@@ -2,19 +2,20 @@
 //! leaves the others as they are.
 
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::routing;
 use axum::{Extension, Json};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use ringfort_http::gate;
 use ringfort_http::refusals;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 
 use crate::describe;
 use crate::describe::{Content, Described};
@@ -31,6 +32,8 @@ use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
+use ringfort_node::fleets;
+use ringfort_node::kv::admission::share::{Part, Pool};
 use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -207,11 +210,11 @@ pub async fn batch(
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
-    if let Some(bearer) = gate::bearer(&parts.headers).filter(|_| caller.device.is_some()) {
-        node.fleets().admit_batch(bearer, ops.len()).map_err(|why| gate::shut_out(&node, why, caller.from))?;
-    }
-    let room = AtomicUsize::new(BATCH_ANSWER_BYTES_MAX);
-    let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &room))).await;
+    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why, caller.from))?;
+    let of_share = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
+    let room = Mutex::new(Room { left: BATCH_ANSWER_BYTES_MAX, of_share });
+    let reads = Semaphore::new(if caller.share.is_some() { READS_OF_A_DEVICE_MAX } else { ops.len() });
+    let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &reads, &room))).await;
     Ok(Json(Answers { results: answers }))
 }
 
@@ -227,9 +230,12 @@ pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> Answer {
+async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, room: &Mutex<Room>) -> Answer {
     let done = match op.op {
-        Kind::Get => read(node, caller, op, room).await,
+        Kind::Get => {
+            let _turn = reads.acquire().await;
+            read(node, caller, op, room).await
+        }
         Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await.map(Answer::Other),
     };
     done.unwrap_or_else(|problem| {
@@ -269,13 +275,13 @@ fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 }
 
 /// Values as long as there is room for them in the answer.
-async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> Result<Answer, Problem> {
+async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> Result<Answer, Problem> {
     let key = allowed(caller, Need::ReadValues, op)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
     let found = node.keys().get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
-    take(room, bytes)?;
+    room.lock().take(bytes)?;
     let value = |sibling| Reading::of(sibling, found.now_ms, |content_type| content_type == "application/json");
     let values: Vec<Reading> = found.object.live(found.now_ms).filter_map(value).collect();
     match <[Reading; 1]>::try_from(values) {
@@ -289,18 +295,36 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &AtomicUsize) -> 
     }
 }
 
-fn take(room: &AtomicUsize, bytes: usize) -> Result<(), Problem> {
-    let taken = room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(bytes));
-    taken.map(|_left| ()).map_err(|_left| {
-        let detail =
-            format!("the values of one answer have {BATCH_ANSWER_BYTES_MAX} bytes at most; ask for this one apart");
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
-    })
+/// Of one batch at a time. Each holds its value from several machines before the answer's room is asked.
+const READS_OF_A_DEVICE_MAX: usize = 8;
+
+/// For the values of one answer.
+struct Room {
+    left: usize,
+    of_share: Option<Part>,
+}
+
+impl Room {
+    fn take(&mut self, bytes: usize) -> Result<(), Problem> {
+        let left = self.left.checked_sub(bytes).ok_or_else(|| {
+            let detail =
+                format!("the values of one answer have {BATCH_ANSWER_BYTES_MAX} bytes at most; ask for this one apart");
+            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
+        })?;
+        self.of_share.as_mut().map_or(Ok(()), |part| part.grow(bytes))?;
+        self.left = left;
+        Ok(())
+    }
 }
 
 async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Problem> {
     let key = allowed(caller, Need::WriteValues, op)?;
     let action = action(op)?;
+    caller.check_bounds(&action, &op.bucket, &key)?;
+    if let Some(share) = &caller.share {
+        let of_base64 = op.value_b64.as_ref().map_or(0, |text| text.len() / 4 * 3);
+        share.admit_write(key.as_bytes().len() + op.value.map_or(of_base64, |json| json.get().len()))?;
+    }
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
     let receipt = node.keys().put(&op.bucket, key, action, options).await?;

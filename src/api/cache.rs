@@ -123,7 +123,7 @@ async fn read(
     let lookup = node.cache().look_up(&question).await?;
     let now = answer(&lookup, &headers);
     let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), now, async move {
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
         let lookup = tokio::select! {
             lookup = node.cache().wait(&question, job, wait) => lookup?,
             dismissed = node.watches().dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,

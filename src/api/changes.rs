@@ -80,7 +80,7 @@ pub(crate) async fn poll(
     let is_known = now.status()
         == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
     let Some(mut waiter) = waiter.filter(|_| is_known) else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), now, async move {
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
         let read = async || node.keys().get_watched(&bucket, &key).await;
         let found = tokio::select! {
             changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {

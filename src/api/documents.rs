@@ -14,6 +14,7 @@ use crate::{describe, kv, schema};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, long_poll, path};
 use ringfort_node::Node;
@@ -47,37 +48,44 @@ pub(crate) static ROUTES: Routes = Routes {
         Endpoint::new(
             Route::new("GET", ONE, Need::ReadValues, "The version in force now, or at another time", || {
                 routing::get(read)
-            }),
+            })
+            .touching(Touches::Document),
             describe_read,
         ),
         Endpoint::new(
             Route::new("PUT", ONE, Need::Data, "Add a version that holds at once, or from a later time", || {
                 routing::put(write)
-            }),
+            })
+            .touching(Touches::Document),
             || describe_write(&[("*/*", json!({}), json!({ "cents_per_kwh": 31 }))]),
         ),
         Endpoint::new(
-            Route::new("DELETE", ONE, Need::Data, "Remove a document; its history stays", || routing::delete(remove)),
+            Route::new("DELETE", ONE, Need::Data, "Remove a document; its history stays", || routing::delete(remove))
+                .touching(Touches::Document),
             describe_remove,
         ),
         Endpoint::new(
             Route::new("GET", "/v1/documents/{name}/versions", Need::ReadData, "Its versions, page by page", || {
                 routing::get(versions)
-            }),
+            })
+            .touching(Touches::Document),
             describe_versions,
         ),
         Endpoint::new(
-            Route::new("GET", VERSION, Need::ReadData, "The body of one version", || routing::get(read_version)),
+            Route::new("GET", VERSION, Need::ReadData, "The body of one version", || routing::get(read_version))
+                .touching(Touches::Document),
             describe_version,
         ),
         Endpoint::new(
-            Route::new("DELETE", VERSION, Need::Data, "Cancel a staged version", || routing::delete(cancel)),
+            Route::new("DELETE", VERSION, Need::Data, "Cancel a staged version", || routing::delete(cancel))
+                .touching(Touches::Document),
             describe_cancel,
         ),
         Endpoint::new(
             Route::new("GET", "/v1/documents/{name}/diff", Need::ReadData, "What differs between two versions", || {
                 routing::get(diff)
-            }),
+            })
+            .touching(Touches::Document),
             describe_diff,
         ),
         Endpoint::new(
@@ -151,7 +159,7 @@ pub(crate) async fn read(
     let is_known = response.status() == StatusCode::NOT_MODIFIED
         || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let Some(wait) = wait.filter(|_| is_known) else { return Ok(response) };
-    Ok(long_poll::answer(&node.clone(), response, async move {
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), response, async move {
         node.documents().changed(&caller, &name, seen, wait).await;
         node.control().recheck(&caller)?;
         answer(&node, &name, node.documents().in_force(&caller, &name, None).await?, &headers).await

@@ -169,9 +169,10 @@ fn describe_block() -> Described {
 const SCHEMAS: &str = r"
 BlockedDevices = { ids: [text; ..1000], next: text | null }
 DeviceIds = { ids: [text; ..1000] }
-Fleet = { name: text, keys: [text], fingerprints: [text], read: [text], write: [text], rate: positive, blocked: count }
+Fleet = { name: text, keys: [text], fingerprints: [text], read: [text], write: [text], rate: positive, volume: count,
+  blocked: count, warnings: [text] }
 FleetDevice = { fleet: text, id: text, blocked: flag, parts: [{ bucket: text, prefix: text, is_one_key: flag, read: flag, write: flag,
   keys: [{ key: text, size: count, written: time }], more: flag, present: [Present], error: text | null }] }
-FleetWish = { keys: [text; ..8], read?: [text; ..16], write?: [text; ..16], rate?: positive | null }
+FleetWish = { keys: [text; ..8], read?: [text; ..16], write?: [text; ..16], rate?: positive | null, volume?: count | null }
 Fleets = { fleets: [Fleet] }
 ";

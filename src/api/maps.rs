@@ -13,6 +13,7 @@ use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
+use ringfort_node::access::Caller;
 use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_node::error::NodeError;
 use ringfort_node::kv::requests::Receipt;
@@ -67,6 +68,7 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
     let options = kv::options(&Query::parse(&parts.uri, &WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = action(kv::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
+    parts.extensions.get().map_or(Ok(()), |caller: &Caller| caller.check_bounds(&action, &bucket, &key))?;
     Ok(Json(node.keys().put(&bucket, key, action, options).await?))
 }
 

@@ -153,6 +153,8 @@ fn limits_in_words(route: &Route) -> &'static str {
         Touches::Everything => " Closed to tokens that are limited to a part of the data.",
         Touches::Bucket => " A token that is limited to a part of the data needs the whole bucket.",
         Touches::Keys => " A token that is limited to a part of the data has to give a `prefix` within it.",
+        Touches::Document => " A token that is limited to a part of the data needs `document:NAME`.",
+        Touches::Sink => " A token that is limited to a part of the data needs `sink:NAME`.",
         Touches::Nothing | Touches::Key | Touches::Id | Touches::Definition | Touches::Each => "",
     }
 }

@@ -29,11 +29,13 @@ pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
         Endpoint::new(
             Route::new("PUT", ONE, Need::WriteValues, "Arrive, or stay for another TTL", || routing::put(renew))
+                .storing_nothing()
                 .touching(Touches::Key),
             describe_renew,
         ),
         Endpoint::new(
             Route::new("DELETE", ONE, Need::WriteValues, "Depart at once", || routing::delete(sign_off))
+                .storing_nothing()
                 .touching(Touches::Key),
             || described(Vec::new(), &[(204, "It is not present any more", Content::Nothing), UNKNOWN]),
         ),

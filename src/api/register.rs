@@ -61,6 +61,7 @@ pub(crate) static ROUTES: Routes = Routes {
         ),
         Endpoint::new(
             Route::new("DELETE", ONE, Need::WriteValues, "Let an id go", || routing::delete(let_go))
+                .storing_nothing()
                 .counted_as(Operation::Delete)
                 .touching(Touches::Id),
             described::let_go,
@@ -189,7 +190,7 @@ async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, ur
     if !caller.may_at(Need::ReadValues, &name, &id) {
         return Err(caller.out_of_reach("to take an id is to read its state too").into());
     }
-    Ok(match node.registers().take(&name, &id, &life).await? {
+    Ok(match node.registers().take(&caller, &name, &id, &life).await? {
         Take::Taken { fence, etag, state } => served(state.as_ref(), fence, Some(&etag)),
         Take::Held(view) => held(*view),
     })

@@ -50,12 +50,14 @@ pub(crate) static ROUTES: Routes = Routes {
             Route::new("POST", DEVICE_PATH, Need::WriteValues, "Follow the routing table to a server", || {
                 routing::post(follow)
             })
+            .storing_nothing()
             .touching(Touches::Each),
             describe_redirect,
         )
         .without_body(),
         Endpoint::new(
             Route::new("PUT", DEVICE_PATH, Need::WriteValues, "The same as POST", || routing::put(follow))
+                .storing_nothing()
                 .touching(Touches::Each),
             describe_redirect,
         )
@@ -137,11 +139,12 @@ async fn follow(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let path = path::decode(uri.path().strip_prefix("/d").unwrap_or_default())?;
+    let sent = uri.path().strip_prefix("/d").unwrap_or_default();
+    let path = path::decode(sent)?;
     let no_table = || Problem::new(StatusCode::NOT_FOUND, "no_route", "this cluster has no routing table in force");
     let (version, table) = node.documents().current_table().await?.ok_or_else(no_table)?;
     let answer = async {
-        match target(&table, &path)? {
+        match target(&table, &path, sent)? {
             Target::Redirect(url) => {
                 let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
                 let location = header::HeaderValue::try_from(url)
@@ -169,11 +172,11 @@ async fn follow(
     Ok(response)
 }
 
-fn target(table: &Table, path: &[u8]) -> Result<Target, Problem> {
+fn target(table: &Table, path: &[u8], sent: &str) -> Result<Target, Problem> {
     let (_, rule) = table.find(path).ok_or_else(|| {
         Problem::new(StatusCode::NOT_FOUND, "no_route", "no rule of the routing table fits this path")
     })?;
-    rule.target(path).ok_or_else(|| {
+    rule.target(sent).ok_or_else(|| {
         Problem::bad_request("bad_path", "a path that is redirected may not have `.` or `..` as a segment")
     })
 }
@@ -193,8 +196,9 @@ async fn try_path(
         Some(content) => node.documents().table_of(content).await?,
         None => Table::default(),
     };
-    let rule = table.find(path.as_bytes());
-    let (location, bucket, key) = match rule.map(|_| target(&table, path.as_bytes())).transpose()? {
+    let decoded = routes::decoded(path);
+    let rule = table.find(&decoded);
+    let (location, bucket, key) = match rule.map(|_| target(&table, &decoded, path)).transpose()? {
         Some(Target::Redirect(url)) => (Some(url), None, None),
         Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
         None => (None, None, None),

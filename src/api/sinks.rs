@@ -17,6 +17,7 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::sinks::{check_data, span};
 use ringfort_http::{body, long_poll, path};
@@ -43,7 +44,8 @@ pub(crate) static ROUTES: Routes = Routes {
             || describe::plain(vec![(200, "All sinks by name", Content::Json("Sinks"))]),
         ),
         Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}", Need::Observe, "One sink", || routing::get(show)),
+            Route::new("GET", "/v1/sinks/{name}", Need::Observe, "One sink", || routing::get(show))
+                .touching(Touches::Sink),
             described::show,
         ),
         Endpoint::new(
@@ -84,24 +86,28 @@ pub(crate) static ROUTES: Routes = Routes {
         Endpoint::new(
             Route::new("POST", "/v1/sinks/{name}/next", Need::Data, "Fetch a batch of a pull sink", || {
                 routing::post(next)
-            }),
+            })
+            .touching(Touches::Sink),
             described::next,
         )
         .without_body(),
         Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/done", Need::Data, "Confirm a batch", || routing::post(done)),
+            Route::new("POST", "/v1/sinks/{name}/done", Need::Data, "Confirm a batch", || routing::post(done))
+                .touching(Touches::Sink),
             described::done,
         ),
         Endpoint::new(
             Route::new("GET", "/v1/sinks/{name}/balance", Need::Observe, "Counts and a sum for each hour", || {
                 routing::get(balance)
-            }),
+            })
+            .touching(Touches::Sink),
             described::balance,
         ),
         Endpoint::new(
             Route::new("GET", "/v1/sinks/{name}/ids", Need::Observe, "The delivered ids of one hour", || {
                 routing::get(ids)
-            }),
+            })
+            .touching(Touches::Sink),
             described::ids,
         ),
         Endpoint::new(
@@ -291,7 +297,7 @@ async fn next(
     let wait = wait.filter(|_| now.batch.is_none());
     let now = Json(now).into_response();
     let Some(wait) = wait else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), now, async move {
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
         Ok(Json(node.sinks().next(&caller, &name, Pull { limit, wait, lease }).await?).into_response())
     }))
 }

@@ -147,7 +147,7 @@ pub(crate) static ROUTES: Routes = Routes {
                 routing::put(beat_program)
             })
             // A gateway needs a life also if its token is limited to one register.
-            .touching(Touches::Nothing),
+            .touching(Touches::Each),
             || {
                 let renewed = (200, "Its life, and the fences of its tries by task", Content::Json("ProgramLease"));
                 let taken = (

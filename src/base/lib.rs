@@ -24,6 +24,7 @@ pub mod redact;
 pub mod release;
 pub mod rng;
 pub mod shared;
+pub mod size;
 pub mod tasks;
 pub mod time;
 pub mod user_file;

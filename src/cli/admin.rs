@@ -1,6 +1,5 @@
 //! `ringfort token`, `ringfort user` and `ringfort claim-code`.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -11,7 +10,6 @@ use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
 use crate::{output, prompt, secret};
 use ringfort_base::exit::Exit;
-use ringfort_proto::access::rights::Area;
 
 /// `ringfort token`.
 #[derive(Subcommand, Debug)]
@@ -23,8 +21,8 @@ pub enum TokenCommand {
         /// What it opens: device:read, device:write, data:read, data, routes, operate, support, admin
         #[arg(long = "scope", required = true, value_delimiter = ',')]
         scopes: Vec<String>,
-        /// The data that it reaches, such as `readings`, or `readings/site-7/` for the keys that begin with `site-7/`; may be
-        /// repeated [default: all data]
+        /// The data that it reaches, such as `readings`, `readings/site-7/` for the keys that begin with `site-7/`,
+        /// `document:NAME` or `sink:NAME`; may be repeated [default: all data]
         #[arg(long, value_name = "BUCKET[/PREFIX]")]
         only: Vec<String>,
         /// How long it is valid, such as 90d [default: for ever]
@@ -105,7 +103,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
                 output::line(made.get("token").and_then(Value::as_str).unwrap_or_default());
                 output::note("this token is shown once and kept nowhere; store it now");
             }
-            warn_of_missing_buckets(client, only).await;
+            output::warnings(&made);
         }
         TokenCommand::Ls => {
             let all = client.ask(Method::GET, "/v1/tokens").await?;
@@ -117,25 +115,6 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
         }
     }
     Ok(())
-}
-
-/// A token may be made before its bucket, but more often the name is mistyped.
-async fn warn_of_missing_buckets(client: &Client, only: &[String]) {
-    if only.is_empty() {
-        return;
-    }
-    // The token is made and shown, so a failure here must not fail the command.
-    let Ok(all) = client.ask(Method::GET, "/v1/buckets").await else { return };
-    let buckets = all.get("buckets").and_then(Value::as_array).into_iter().flatten();
-    let known: Vec<&str> = buckets.filter_map(|bucket| bucket.get("name")?.as_str()).collect();
-    let named: BTreeSet<String> =
-        only.iter().filter_map(|area| Area::parse(area).ok()).map(|area| area.bucket).collect();
-    for name in named.iter().filter(|name| !known.contains(&name.as_str())) {
-        output::note(format_args!(
-            "warning: there is no bucket `{name}`; the token opens nothing there until you make it; `ringfort bucket ls` \
-             lists the buckets"
-        ));
-    }
 }
 
 /// Runs `ringfort user`.

@@ -13,10 +13,10 @@ use crate::tasks::{cell, print_table, read};
 use crate::{output, prompt, secret};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_base::{time, user_file};
+use ringfort_base::{size, time, user_file};
 use ringfort_node::fleets::jwt::Factory;
 use ringfort_node::fleets::keys;
-use ringfort_node::fleets::manage::{DeviceView, FleetView};
+use ringfort_node::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_proto::access::fleet::check_id;
 
 /// The longest ids, each byte escaped, fit into one request.
@@ -40,7 +40,7 @@ pub enum FleetCommand {
         /// A public key, Ed25519 or P-256; may be repeated
         #[arg(long, value_name = "FILE", required = true)]
         key: Vec<PathBuf>,
-        /// What a device may read, such as 'config/{id}/'; may be repeated
+        /// What a device may read, such as 'config/{id}/' or document:hours; may be repeated
         #[arg(long, value_name = "PATTERN")]
         read: Vec<String>,
         /// What a device may write, such as 'readings/{id}/'; may be repeated
@@ -49,6 +49,10 @@ pub enum FleetCommand {
         /// Requests a second of one device [default: 100]
         #[arg(long, value_name = "COUNT")]
         rate: Option<u32>,
+        /// What one device may write in an hour, such as 1GiB or none [default: as it is; 64MiB for a new fleet, once an update
+        /// from 0.3.0 is finished]
+        #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
+        volume: Option<u64>,
     },
     /// Print the token of a device; for several, a line with the id, a tab and the token
     Token {
@@ -150,29 +154,17 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
     let (answer, print): (_, fn(&Value) -> Done) = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
         FleetCommand::Token { devices, key, ttl } => return tokens(devices, key, *ttl, as_json),
-        FleetCommand::Create { name, key, read, write, rate } => {
-            // Read here, so that a private key is not sent by mistake.
-            let of_file = |file: &PathBuf| {
-                keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?).map_err(|why| bad(file.display(), &why))
+        FleetCommand::Create { name, key, read, write, rate, volume } => {
+            let document = Document {
+                keys: public_keys(key)?,
+                read: read.clone(),
+                write: write.clone(),
+                rate: *rate,
+                volume: *volume,
             };
-            let keys: Vec<String> = key
-                .iter()
-                .map(of_file)
-                .collect::<Result<Vec<_>, _>>()?
-                .concat()
-                .iter()
-                .map(keys::write_public)
-                .collect();
-            (
-                client()?
-                    .tell(
-                        Method::PUT,
-                        &path(name),
-                        &json!({ "keys": keys, "read": read, "write": write, "rate": rate }),
-                    )
-                    .await?,
-                print_fleet,
-            )
+            let made = client()?.tell(Method::PUT, &path(name), &json!(document)).await?;
+            output::warnings(&made);
+            (made, print_fleet)
         }
         FleetCommand::Ls => (client()?.ask(Method::GET, "/v1/fleets").await?, print_fleets),
         FleetCommand::Device { name, id } => (
@@ -197,6 +189,15 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
         return Ok(());
     }
     print(&answer)
+}
+
+/// They are read here, so that a private key is not sent by mistake.
+fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
+    let of_file = |file: &PathBuf| {
+        keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?).map_err(|why| bad(file.display(), &why))
+    };
+    let keys = files.iter().map(of_file).collect::<Result<Vec<_>, _>>()?;
+    Ok(keys.iter().flatten().map(keys::write_public).collect())
 }
 
 fn keygen(private: &Path, public: &Path) -> Done {
@@ -271,11 +272,12 @@ fn print_fleets(answer: &Value) -> Done {
             format!("{}/s", it.rate),
             it.fingerprints.join(" "),
             it.blocked.to_string(),
+            size::limit_in_words(it.volume),
         ]
     };
     print_table(
         answer.get("fleets"),
-        ["NAME", "READ", "WRITE", "RATE", "KEYS", "BLOCKED"],
+        ["NAME", "READ", "WRITE", "RATE", "KEYS", "BLOCKED", "VOLUME"],
         row,
         "there are no fleets; `ringfort fleet create` makes one",
     )

@@ -72,6 +72,12 @@ pub fn error(text: impl std::fmt::Display) {
     let _full = writeln!(std::io::stderr(), "ringfort: {}", escape::lines(text));
 }
 
+/// Prints the `warnings` of a node's answer.
+pub fn warnings(answer: &serde_json::Value) {
+    let all = answer.get("warnings").and_then(serde_json::Value::as_array).into_iter().flatten();
+    all.filter_map(serde_json::Value::as_str).for_each(|warning| note(format_args!("warning: {warning}")));
+}
+
 /// A size for people: `74.5 GiB`.
 #[must_use]
 pub fn size(bytes: u64) -> String {

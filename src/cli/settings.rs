@@ -144,7 +144,7 @@ fn print_change(answer: &Value) -> Done {
     setting.note_locks();
     if answer.get("dropped_password") == Some(&Value::Bool(true)) {
         output::note(
-            "the password of the old relay is removed; set the new one with `ringfort config set mail_password`",
+            "the password was for the old relay and its authority, so it is removed; set it with `ringfort config set mail_password`",
         );
     }
     Ok(())

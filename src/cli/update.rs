@@ -113,7 +113,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
 /// Gets the newest release from a list; the machine checks it like any file.
 async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let (proxy, authorities) = RunArguments::default().load()?.way_out();
-    let vendor = Vendor { url, proxy, authorities };
+    let vendor = Vendor { url, proxy, authorities, ignored: None };
     let fetched = worker::block("downloading the release", move || {
         let mut bytes = Vec::new();
         Ok(vendor.fetch("", channel, &mut bytes).map_err(NodeError::Unsuitable)?.map(|_release| bytes))

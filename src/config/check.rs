@@ -33,6 +33,10 @@ pub(super) fn check_record_bytes(value: &str) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| format!("`{value}` is not a number from 512 to 16384"))
 }
 
+pub(super) fn check_volume(value: &str) -> Result<(), String> {
+    ringfort_base::size::parse_limit(value).map(drop)
+}
+
 pub(super) fn check_origins(value: &str) -> Result<(), String> {
     let form = "write SCHEME://HOST or SCHEME://HOST:PORT, such as https://panel.example, without a wildcard, a default \
                 port or a slash at the end";
@@ -173,20 +177,5 @@ pub(super) fn check_names(value: &str) -> Result<(), String> {
 }
 
 pub(super) fn check_size(value: &str) -> Result<(), String> {
-    parse_size(value).map(|_| ())
-}
-
-/// Parses `64MiB`, `1GiB`, `512KiB`.
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    let form = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let factor: u64 = match unit.trim() {
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => return Err(form()),
-    };
-    let number: u64 = number.parse().map_err(|_invalid| form())?;
-    number.checked_mul(factor).ok_or_else(form)
+    ringfort_base::size::parse(value).map(|_| ())
 }

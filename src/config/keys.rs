@@ -5,7 +5,7 @@ use crate::check::{
     check_advertise, check_any, check_backup_every, check_backup_keep, check_layout_commit, check_listen, check_log,
     check_may_call, check_name, check_names, check_node_name, check_origins, check_path, check_path_or_empty,
     check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key, check_truth, check_url_or_empty,
-    check_weight,
+    check_volume, check_weight,
 };
 
 /// A key of the configuration.
@@ -20,7 +20,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. No key holds a secret: at most the path of a file that does.
-pub(super) const KEYS: [KeyDefinition; 39] = [
+pub(super) const KEYS: [KeyDefinition; 40] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -83,6 +83,13 @@ pub(super) const KEYS: [KeyDefinition; 39] = [
         help: "the most connections from one address; raise it for devices behind NAT",
         live: false,
         check: check_connections,
+    },
+    KeyDefinition {
+        name: "token_volume",
+        default: "none",
+        help: "what one token with only device: scopes may write through this machine in an hour, such as 1GiB",
+        live: true,
+        check: check_volume,
     },
     KeyDefinition {
         name: "cors_origins",

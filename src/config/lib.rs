@@ -23,7 +23,7 @@ pub mod shared;
 mod text;
 pub mod vendor_key;
 
-use check::{check_name, check_ports, parse_size, words};
+use check::{check_name, check_ports, words};
 use keys::KEYS;
 
 use text::{line_and_column, text_of, text_of_file};
@@ -308,6 +308,12 @@ impl Config {
         self.list("may_call")
     }
 
+    /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
+    #[must_use]
+    pub fn token_volume(&self) -> u64 {
+        ringfort_base::size::parse_limit(self.value("token_volume")).unwrap_or(0)
+    }
+
     /// The directory whose files sources may import.
     #[must_use]
     pub fn import_dir(&self) -> Option<PathBuf> {
@@ -395,13 +401,13 @@ impl Config {
     /// Free bytes below which writes are refused.
     #[must_use]
     pub fn disk_reserve(&self) -> u64 {
-        parse_size(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
+        ringfort_base::size::parse(self.value("disk_reserve")).unwrap_or(DISK_RESERVE_BYTES)
     }
 
     /// The most that change logs take; none: a share of the disk.
     #[must_use]
     pub fn log_bytes_max(&self) -> Option<u64> {
-        parse_size(self.value("log_bytes_max")).ok()
+        ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
     /// When and where backups are made.

@@ -223,16 +223,16 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let mut one = One::of(&node, &visit, &name_of(&uri)?, query.number("v")?).await?;
     one.done = page::done_of(&query, DONE)?;
     if let Some(path) = query.text("path")?.filter(|_| one.is_routes) {
-        one.trial = (path.to_owned(), leads_to(&node, path.as_bytes()).await?);
+        one.trial = (path.to_owned(), leads_to(&node, path).await?);
     }
     page::render(&one)
 }
 
-async fn leads_to(node: &Node, path: &[u8]) -> Result<String, NodeError> {
+async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
     let Some((version, table)) = node.documents().current_table().await? else {
         return Ok("No table is in force.".to_owned());
     };
-    let Some((number, rule)) = table.find(path) else {
+    let Some((number, rule)) = table.find(&routes::decoded(path)) else {
         return Ok(format!("No rule of version {version} fits. The device gets 404."));
     };
     let target = match rule.target(path) {

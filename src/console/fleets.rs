@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, Uri};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
+use ringfort_base::size;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -81,6 +82,7 @@ impl Fleets {
             (None, Some(fleet), "read") => fleet.read.join("\n"),
             (None, Some(fleet), "write") => fleet.write.join("\n"),
             (None, Some(fleet), "rate") => fleet.rate.to_string(),
+            (None, Some(fleet), "volume") => size::limit_in_words(fleet.volume),
             (None, ..) => String::new(),
         }
     }
@@ -98,7 +100,10 @@ fn document(form: &Form) -> Result<Document, NodeError> {
     };
     let rate = Some(form.text("rate").trim()).filter(|rate| !rate.is_empty()).map(str::parse).transpose();
     let rate = rate.map_err(|_text| Reason::Invalid.because("rate: must be a whole number"))?;
-    Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate })
+    let volume =
+        Some(form.text("volume").trim()).filter(|volume| !volume.is_empty()).map(size::parse_limit).transpose();
+    let volume = volume.map_err(|why| Reason::Invalid.because(format!("volume: {why}")))?;
+    Ok(Document { keys: vec![form.text("keys").to_owned()], read: lines("read"), write: lines("write"), rate, volume })
 }
 
 /// `GET /fleets`.

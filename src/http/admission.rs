@@ -1,5 +1,5 @@
 //! A request takes a slot only when its whole body has arrived: a thousand clients that send theirs byte by byte would
-//! otherwise keep everyone else out. A body fails if its sender loses access while it arrives.
+//! otherwise keep everyone else out. A body fails if its sender loses access while it arrives, or passes its share.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -9,40 +9,37 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::Method;
+use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use crate::problem::Problem;
+use crate::route::Route;
+use ringfort_base::limits::SMALL_BYTES;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::error::NodeError;
-use ringfort_node::kv::admission::Permit;
+use ringfort_node::kv::admission::Slot;
+use ringfort_node::kv::admission::share::{Part, Pool, Share};
 use ringfort_proto::access::credential::Credential;
 
 pub mod download;
 
-/// The place of a request, until its answer is made.
-pub enum Held {
-    /// It was taken before the handler began.
-    Now(Permit),
-    /// It is taken with the end of the body, which may be after this is gone.
-    WithBody(PermitSlot),
+/// What a request holds until its answer is made.
+pub struct Held {
+    _slot: Option<Slot>,
+    /// For a slot that is taken with the end of the body, which may be after this is gone.
+    shelf: Option<Shelf>,
+    _open: Option<Part>,
 }
 
-/// Where the place is put once the body has come.
-#[derive(Clone, Default)]
-pub struct PermitSlot(Arc<Mutex<Option<Permit>>>);
+/// Where the slot is put once the body has come, with the body's part of a share.
+type Shelf = Arc<Mutex<Option<(Slot, Option<Metered>)>>>;
 
-impl PermitSlot {
-    fn lock(&self) -> MutexGuard<'_, Option<Permit>> {
-        self.0.lock()
-    }
-}
-
-impl Held {
-    /// The answer is made.
-    pub fn release(self) {
-        if let Self::WithBody(shelf) = self {
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(shelf) = &self.shelf {
             drop(shelf.lock().take());
         }
     }
@@ -52,84 +49,153 @@ impl Held {
 /// [`NodeError::Busy`] if no slot comes free in time.
 ///
 /// # Errors
-/// [`NodeError::Busy`].
-pub async fn take_slot(node: &Node, request: &mut Request) -> Result<Held, NodeError> {
+/// [`NodeError::Busy`], or the caller has used up its share.
+pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Result<Held, NodeError> {
+    let share = request.extensions().get().and_then(|caller: &Caller| caller.share.clone());
+    let open = share.as_ref().map(|share| share.take(Pool::Requests, 1)).transpose()?;
+    if let Some(share) = share.as_ref().filter(|_| route.method != "GET") {
+        // The answer to a write cannot be refused, so earlier ones may have overdrawn the share.
+        share.take(Pool::Answers, 0)?;
+        if !share.is_of_device() {
+            share.set_volume(node.settings().token_volume);
+        }
+    }
+    let writer = share.as_ref().filter(|_| route.stores);
+    let key_bytes = request.uri().path().len();
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
-        if let Ok(permit) = node.permits().enter() {
-            return Ok(Held::Now(permit));
-        }
-        return Box::pin(node.permits().clone().wait_to_enter()).await.map(Held::Now);
+        writer.map_or(Ok(()), |share| share.admit_write(key_bytes))?;
+        let slot = match node.permits().enter(share.as_deref()) {
+            Some(slot) => slot,
+            None => Box::pin(node.permits().clone().wait_to_enter(share)).await?,
+        };
+        return Ok(Held { _slot: Some(slot), shelf: None, _open: open });
     }
-    // Asked again when the body has come; now, because nobody should send one for nothing.
+    // Both are asked again when the body has come; now, because nobody should send one for nothing.
+    writer.map_or(Ok(()), Share::check_volume)?;
     if node.permits().is_full() {
         return Err(NodeError::Busy);
     }
-    let (shelf, body) = (PermitSlot::default(), std::mem::take(request.body_mut()));
-    let credential = request.extensions().get().and_then(Caller::credential);
+    let shelf = Shelf::default();
     let arriving = Arriving {
         node: node.clone(),
-        body,
-        shelf: shelf.clone(),
+        body: std::mem::take(request.body_mut()),
+        shelf: Arc::clone(&shelf),
         in_line: None,
         arrived: false,
-        credential,
+        credential: request.extensions().get().and_then(Caller::credential),
         waited: false,
+        metered: share.map(|share| Metered::new(share, route.stores.then_some(key_bytes))),
     };
     *request.body_mut() = Body::new(arriving);
-    Ok(Held::WithBody(shelf))
+    Ok(Held { _slot: None, shelf: Some(shelf), _open: open })
 }
+
+/// A large answer's part of a share. It goes out with the response, and stays until the last byte is taken.
+#[derive(Clone)]
+pub(super) struct AnswerPart {
+    _part: Arc<Part>,
+}
+
+/// Counts a large answer in the caller's share. Only a read is refused for it: anything else has taken effect.
+pub(super) fn meter_answer(share: &Arc<Share>, route: &Route, mut response: Response) -> Response {
+    let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
+    let Some(bytes) = bytes.filter(|bytes| *bytes > SMALL_BYTES) else { return response };
+    let part =
+        if route.method == "GET" { share.take(Pool::Answers, bytes) } else { Ok(share.overdraw(Pool::Answers, bytes)) };
+    match part {
+        Ok(part) => drop(response.extensions_mut().insert(AnswerPart { _part: Arc::new(part) })),
+        Err(error) => response = Problem::from(error).into_response(),
+    }
+    response
+}
+
+/// Counts a body in its sender's share.
+struct Metered {
+    share: Arc<Share>,
+    small: Part,
+    large: Part,
+    bytes: usize,
+    /// Of a write that has not counted against the volume yet.
+    key_bytes: Option<usize>,
+}
+
+impl Metered {
+    fn new(share: Arc<Share>, key_bytes: Option<usize>) -> Self {
+        let small = share.overdraw(Pool::SmallBodies, 0);
+        let large = share.overdraw(Pool::Bodies, 0);
+        Self { share, small, large, bytes: 0, key_bytes }
+    }
+
+    fn add(&mut self, bytes: usize) -> Result<(), NodeError> {
+        self.bytes += bytes;
+        if Pool::of_body(self.bytes) == Pool::SmallBodies { self.small.grow(bytes) } else { self.large.grow(bytes) }
+    }
+
+    fn end(&mut self) -> Result<(), NodeError> {
+        self.key_bytes.take().map_or(Ok(()), |key_bytes| self.share.admit_write(key_bytes + self.bytes))
+    }
+}
+
+type BodyError = Box<dyn Error + Send + Sync>;
 
 struct Arriving {
     node: Node,
     body: Body,
-    shelf: PermitSlot,
+    shelf: Shelf,
     /// The body has ended, and the request waits for a slot.
-    in_line: Option<BoxFuture<'static, Result<Permit, NodeError>>>,
+    in_line: Option<BoxFuture<'static, Result<Slot, NodeError>>>,
     arrived: bool,
     credential: Option<Credential>,
     /// The body did not arrive with the head, so the gate's check may be out of date.
     waited: bool,
+    metered: Option<Metered>,
 }
 
 impl Arriving {
-    fn poll_permit(&mut self, context: &mut Context<'_>) -> Poll<Result<Permit, NodeError>> {
+    fn poll_slot(&mut self, context: &mut Context<'_>) -> Poll<Result<Slot, NodeError>> {
+        self.metered.as_mut().map_or(Ok(()), Metered::end)?;
+        let share = self.metered.as_ref().map(|metered| &metered.share);
         if self.in_line.is_none()
-            && let Ok(permit) = self.node.permits().enter()
+            && let Some(slot) = self.node.permits().enter(share.map(Arc::as_ref))
         {
-            return Poll::Ready(Ok(permit));
+            return Poll::Ready(Ok(slot));
         }
-        self.in_line.get_or_insert_with(|| Box::pin(self.node.permits().clone().wait_to_enter())).as_mut().poll(context)
+        let wait = || self.node.permits().clone().wait_to_enter(share.cloned());
+        self.in_line.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context)
+    }
+
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, BodyError>> {
+        if self.waited
+            && let Some(credential) = &self.credential
+        {
+            self.node.control().check_credential(credential)?;
+        }
+        let polled =
+            if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };
+        self.waited |= polled.is_pending();
+        let frame = ready!(polled).transpose().map_err(axum::Error::into_inner)?;
+        if let Some((metered, bytes)) = self.metered.as_mut().zip(frame.as_ref().and_then(Frame::data_ref)) {
+            metered.add(bytes.len())?;
+        }
+        if frame.is_none() && !self.arrived {
+            let slot = ready!(self.poll_slot(context));
+            self.arrived = true;
+            *self.shelf.lock() = Some((slot?, self.metered.take()));
+        }
+        Poll::Ready(Ok(frame))
     }
 }
 
 impl HttpBody for Arriving {
     type Data = Bytes;
-    type Error = Box<dyn Error + Send + Sync>;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.waited
-            && let Some(credential) = &self.credential
-            && let Err(error) = self.node.control().check_credential(credential)
-        {
-            return Poll::Ready(Some(Err(error.into())));
-        }
-        let polled =
-            if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };
-        self.waited |= polled.is_pending();
-        let frame = ready!(polled);
-        if frame.is_none() && !self.arrived {
-            let permit = ready!(self.poll_permit(context));
-            self.arrived = true;
-            match permit {
-                Ok(place) => *self.shelf.lock() = Some(place),
-                Err(busy) => return Poll::Ready(Some(Err(busy.into()))),
-            }
-        }
-        Poll::Ready(frame.map(|frame| frame.map_err(axum::Error::into_inner)))
+        self.poll_next(context).map(Result::transpose)
     }
 
     fn is_end_stream(&self) -> bool {

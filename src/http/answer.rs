@@ -10,6 +10,7 @@ use axum::response::IntoResponse;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::admission::AnswerPart;
 use crate::connection::Exchange;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
@@ -24,6 +25,7 @@ pub struct Answer {
     piece_bytes: usize,
     exchange: Exchange,
     _room: Option<OwnedSemaphorePermit>,
+    _of_share: Option<AnswerPart>,
 }
 
 /// Makes an answer ready to go out, with room for it in memory; 503 instead where there is none.
@@ -37,13 +39,15 @@ pub async fn hand_over(
     let bytes = response.body().size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0);
     let mut response = response;
     let mut room = None;
+    let mut of_share = None;
     if bytes > SMALL_BYTES {
+        of_share = response.extensions_mut().remove::<AnswerPart>();
         room = connections.room_for(bytes).await;
         if room.is_none() {
             response = busy();
         }
     }
-    response.map(|body| Answer { body, rest: Bytes::new(), piece_bytes, exchange, _room: room })
+    response.map(|body| Answer { body, rest: Bytes::new(), piece_bytes, exchange, _room: room, _of_share: of_share })
 }
 
 fn busy() -> Response<Body> {

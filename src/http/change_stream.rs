@@ -15,7 +15,7 @@ use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
 use ringfort_node::error::NodeError;
-use ringfort_node::kv::admission::Permit;
+use ringfort_node::kv::admission::WaitPlace;
 use ringfort_node::watch::subscription::{Event, Subscription};
 
 /// A client that hears nothing for a few beats knows that its connection is dead.
@@ -58,13 +58,13 @@ struct Stream<S> {
     caller: Caller,
     source: S,
     beats: Interval,
-    _place: Permit,
+    _place: WaitPlace,
 }
 
 /// # Errors
-/// A 503 where too many clients wait at this node.
+/// A 503 where too many clients wait at this node, and a 429 where a device has used up its share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
-    let place = node.permits().enter_long_poll().ok_or(NodeError::Busy)?;
+    let place = node.permits().enter_long_poll(&caller)?;
     let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let open = Stream { node, caller, source, beats, _place: place };

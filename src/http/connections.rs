@@ -12,11 +12,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::connection::OpenConnection;
-use ringfort_base::limits::ANSWER_PATIENCE;
+use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE};
 use ringfort_base::time;
 
-/// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
-const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
 /// Answers waiting at once for room among those in flight; each is in memory already.
 const ANSWERS_WAITING_MAX: usize = 32;
 

@@ -150,22 +150,24 @@ impl Gate {
         let slot = match entrance {
             Ok(Entrance::Free) => Ok(None),
             Ok(Entrance::Counted) => {
-                admission::take_slot(&gate.node, &mut request).await.map(Some).map_err(Problem::from)
+                admission::take_slot(&gate.node, route, &mut request).await.map(Some).map_err(Problem::from)
             }
             Err(problem) => Err(problem),
         };
         let mut response = match slot {
             Ok(slot) => {
                 let credential = request.extensions().get().and_then(Caller::credential);
+                let share = request.extensions().get().and_then(|caller: &Caller| caller.share.clone());
                 let mut response = run(request).await;
-                if let Some(slot) = slot {
-                    slot.release();
-                }
+                drop(slot);
                 if let Some(later) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
                     response = later.await;
                     waited = began.elapsed();
+                }
+                if let Some(share) = share {
+                    response = admission::meter_answer(&share, route, response);
                 }
                 admission::download::guard(&gate.node, credential, response)
             }

@@ -13,6 +13,8 @@ use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::{rng, time};
 use ringfort_node::Node;
+use ringfort_node::access::Caller;
+use ringfort_node::error::NodeError;
 
 /// Proxies and NAT gateways forget connections that are quiet for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
@@ -46,15 +48,21 @@ fn preferred_s(headers: &HeaderMap) -> Option<u64> {
     pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case("wait"))?.1.trim().trim_matches('"').parse().ok()
 }
 
-/// Answers with `later`. Where too many wait already, or this node sends devices away, it answers with `now` and asks the client to pause.
+/// Answers with `later`. Where too many wait already, or this node sends devices away, it answers with `now` and asks the
+/// client to pause. A device that has used up its own share is refused.
 pub fn answer(
     node: &Node,
+    caller: &Caller,
     mut now: Response,
     later: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
-    let Some(place) = node.permits().enter_long_poll().filter(|_| !node.cluster().sends_away()) else {
-        now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
-        return now;
+    let place = match node.permits().enter_long_poll(caller) {
+        Ok(place) if !node.cluster().sends_away() => place,
+        Err(error @ NodeError::ShareUsedUp { is_device: true, .. }) => return Problem::from(error).into_response(),
+        Ok(_) | Err(_) => {
+            now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+            return now;
+        }
     };
     let later: BoxFuture<'static, Response> = Box::pin(async move {
         let _place = place;

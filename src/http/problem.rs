@@ -34,11 +34,22 @@ pub struct Problem {
     pub members: Map<String, Value>,
 }
 
+/// A detail may quote the request, which may have megabytes. Its end says what happened and what to do.
+fn shortened(detail: String) -> String {
+    const END_BYTES: usize = 4096;
+    if detail.len() <= 2 * END_BYTES {
+        return detail;
+    }
+    let (begin, _) = detail.split_at(detail.floor_char_boundary(END_BYTES));
+    let (_, end) = detail.split_at(detail.floor_char_boundary(detail.len() - END_BYTES));
+    format!("{begin}…{end}")
+}
+
 impl Problem {
     /// A refusal.
     #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
-        Self { status, code, detail: detail.into(), outcome: None, retry_after_s: None, members: Map::new() }
+        Self { status, code, detail: shortened(detail.into()), outcome: None, retry_after_s: None, members: Map::new() }
     }
 
     /// The request is not understood.
@@ -123,7 +134,12 @@ impl From<NodeError> for Problem {
         let detail = error.to_string();
         let new = |status, code| Self::new(status, code, detail.clone());
         match error {
-            NodeError::Busy => new(StatusCode::SERVICE_UNAVAILABLE, BUSY).outcome("failed").retry_after(1),
+            // For the devices that share a token this node is full, and another may have room.
+            NodeError::Busy | NodeError::ShareUsedUp { is_device: false, .. } => {
+                new(StatusCode::SERVICE_UNAVAILABLE, BUSY).outcome("failed").retry_after(1)
+            }
+            NodeError::ShareUsedUp { is_device: true, .. } => used_up("share_used_up", detail, 1),
+            NodeError::VolumeUsedUp { wait_s, .. } => used_up("volume_used_up", detail, wait_s),
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
             NodeError::NoSuchBucket { .. } => new(StatusCode::NOT_FOUND, "no_such_bucket"),
             NodeError::Restoring { .. } => {
@@ -200,6 +216,11 @@ impl From<SignInError> for Problem {
             SignInError::Node(error) => Self::from(error),
         }
     }
+}
+
+fn used_up(code: &'static str, detail: String, wait_s: u64) -> Problem {
+    let wait_s = wait_s.try_into().unwrap_or(u32::MAX);
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, code, detail).outcome("failed").retry_after(wait_s)
 }
 
 fn refused(refusal: Refusal, detail: String) -> Problem {

@@ -3,6 +3,7 @@
 
 use axum::http::Uri;
 use ringfort_proto::access::fleet::Target;
+use ringfort_proto::access::rights;
 use ringfort_proto::access::scope::Need;
 
 use crate::problem::Problem;
@@ -26,7 +27,11 @@ pub enum Touches {
     Bucket,
     /// How the bucket in the path is defined.
     Definition,
-    /// Several things that the address does not name: the handler asks [`Caller`] for each.
+    /// The document in the path.
+    Document,
+    /// The sink in the path.
+    Sink,
+    /// Several things that the address does not name: the handler asks [`Caller`] for each. A token for sinks reaches none.
     Each,
 }
 
@@ -39,8 +44,13 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
         return Ok(());
     }
     let bucket = || path::segment(uri.path(), 2);
+    let reaches_whole =
+        |kind: &str| bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")));
     let (reaches, why) = match touches {
-        Touches::Nothing | Touches::Each => (true, ""),
+        Touches::Nothing => (true, ""),
+        Touches::Each => (!caller.reaches_only_sinks(), "it can only pull"),
+        Touches::Document => (reaches_whole(rights::DOCUMENT)?, "this document is outside"),
+        Touches::Sink => (reaches_whole(rights::SINK)?, "this sink is outside"),
         Touches::Everything => (false, "what was asked for is about the whole cluster"),
         Touches::Key => {
             let (bucket, key) = path::bucket_and_id(uri.path())?;

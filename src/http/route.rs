@@ -32,6 +32,8 @@ pub struct Route<S: 'static = Node> {
     pub need: Need,
     pub touches: Touches,
     pub operation: Operation,
+    /// Whether it counts against the volume that a device may write.
+    pub stores: bool,
     /// For people and the OpenAPI document.
     pub summary: &'static str,
     pub handler: fn() -> MethodRouter<S>,
@@ -55,7 +57,14 @@ impl<S> Route<S> {
         handler: fn() -> MethodRouter<S>,
     ) -> Self {
         let (touches, operation) = (Touches::Everything, Operation::Other);
-        Self { method, path, need, touches, operation, summary, handler, direct: None }
+        let stores = matches!(need, Need::WriteValues);
+        Self { method, path, need, touches, operation, stores, summary, handler, direct: None }
+    }
+
+    /// The same row for a write that leaves nothing on disk for long.
+    #[must_use]
+    pub const fn storing_nothing(self) -> Self {
+        Self { stores: false, ..self }
     }
 
     /// The same row with a counter of its own in the metrics.

@@ -7,18 +7,20 @@ use std::sync::Arc;
 
 use ringfort_proto::access::fleet::{Device, Target};
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
 use serde::Serialize;
 
 use crate::Node;
 use crate::cluster::invites::Invites;
 use crate::control::revoked;
 use crate::error::NodeError;
+use crate::kv::admission::share::{Owner, Share};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, rng, time};
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::access::credential::Credential;
 use ringfort_proto::access::maker::Maker;
-use ringfort_proto::access::rights::{Area, Rights};
+use ringfort_proto::access::rights::{Area, Rights, Subject};
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::access::{rights, scope};
 use ringfort_proto::control::{Applied, Command, Refused, SessionKey, State, Token};
@@ -53,6 +55,8 @@ pub struct Caller {
     pub token: Option<u64>,
     /// Which device, if they sent the token of a fleet. It decides what they reach, not `only`.
     pub device: Option<Arc<Device>>,
+    /// What bounds a device or a device token at this node.
+    pub share: Option<Arc<Share>>,
 }
 
 impl Caller {
@@ -74,6 +78,7 @@ impl Caller {
             session: None,
             token: None,
             device: None,
+            share: None,
         }
     }
 
@@ -145,6 +150,24 @@ impl Caller {
         !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
     }
 
+    /// Whether this caller may do nothing but pull sinks.
+    #[must_use]
+    pub fn reaches_only_sinks(&self) -> bool {
+        !self.only.is_empty() && self.only.iter().all(|area| matches!(area.subject(), Subject::Sink(_)))
+    }
+
+    /// Refuses a patch whose `least` or `most` would tell this caller a number that it may not read.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`].
+    pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
+        if matches!(action, Action::Patch(patch) if patch.has_bound()) && !self.may_at(Need::ReadValues, bucket, key) {
+            let why = "`least` and `most` need the right to read this key, because their answer tells of its value";
+            return Err(NodeError::Forbidden(format!("{why}; nothing was changed")));
+        }
+        Ok(())
+    }
+
     /// What a caller is told who does not reach what it asked for.
     #[must_use]
     pub fn out_of_reach(&self, why: &str) -> NodeError {
@@ -202,6 +225,7 @@ impl Node {
                 session: None,
                 token: Some(*id),
                 device: None,
+                share: token.rights.is_for_devices().then(|| self.permits().shares.of(Owner::Token(*id))),
             }),
         }
     }

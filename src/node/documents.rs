@@ -150,11 +150,14 @@ impl DocumentService {
             None => self.settled_now_ms(&documents).await,
         };
         let document = documents.all.get(name);
+        let version = document.and_then(|it| it.in_force(moment_ms));
+        let is_staged = |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
+        if name != routes::NAME && !caller.may(Need::ReadData) && version.is_some_and(is_staged) {
+            let why = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
+            return Err(NodeError::Forbidden(why.to_owned()));
+        }
         Ok(InForce {
-            version: document
-                .and_then(|it| it.in_force(moment_ms))
-                .filter(|version| version.content.is_some())
-                .cloned(),
+            version: version.filter(|version| version.content.is_some()).cloned(),
             next: document.and_then(|it| it.next(moment_ms)).map(|next| (next.number, next.from_ms)),
             is_final: moment_ms <= documents.sealed_ms,
         })

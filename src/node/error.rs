@@ -20,6 +20,15 @@ use ringfort_store::partition::StoreError;
 pub enum NodeError {
     #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
     Busy,
+    /// `has` says what the caller holds already.
+    #[error("this {} has {has} at this machine, which is its share; nothing was changed", if *is_device { "device" } else { "token" })]
+    ShareUsedUp { is_device: bool, has: String },
+    #[error(
+        "this {} has written the {volume} that it may write in an hour; nothing was changed; {} sets that",
+        if *is_device { "device" } else { "token" },
+        if *is_device { "its fleet's `volume`" } else { "`token_volume` in the configuration" }
+    )]
+    VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
     /// The bucket is not there.
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },

@@ -9,20 +9,21 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
 use crate::access::Caller;
 use crate::control::Control;
 use crate::diagnostics::telemetry::Gauge;
 use crate::kv::Keys;
+use crate::kv::admission::Permits;
+use crate::kv::admission::share::{Owner, Share};
 use crate::presence::Presence;
 use ringfort_base::{checksum, time};
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::access::fleet::{Device, Pace};
+use ringfort_proto::access::fleet::Device;
 use ringfort_proto::control::fleets::Lapse;
 
-/// Tokens whose check is remembered, about 12 MiB. Any other token costs one signature check.
+/// Tokens whose check is remembered, about 17 MiB. Any other token costs one signature check.
 const REMEMBERED: usize = 16_384;
 /// Before a fleet's name where a token's name would stand. No token's name has a colon.
 pub const NAME_PREFIX: &str = "fleet:";
@@ -31,7 +32,8 @@ pub struct Fleets {
     control: Arc<Control>,
     keys: Keys,
     presence: Arc<Presence>,
-    /// By the hash of the token. A device that asks often stays in it, so its pace is not forgotten.
+    permits: Arc<Permits>,
+    /// By the hash of the token. A device that asks often stays in it, so its share and its pace are not forgotten.
     checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
     signatures: AtomicU64,
 }
@@ -39,7 +41,7 @@ pub struct Fleets {
 struct Checked {
     device: Arc<Device>,
     caller: Caller,
-    pace: Mutex<Pace>,
+    share: Arc<Share>,
 }
 
 /// Why a device is not let in.
@@ -60,13 +62,18 @@ pub fn is_device_token(bearer: &str) -> bool {
     bearer.contains('.')
 }
 
-fn now_us() -> u64 {
-    time::steady_ms().0 * 1000
+/// Counts a request that was let in as so many operations instead of one.
+///
+/// # Errors
+/// Other requests have used up the device's rate since.
+pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
+    let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else { return Ok(()) };
+    share.admit_operations(operations).map_err(|wait_s| ShutOut::TooFast { rate: device.definition.rate, wait_s })
 }
 
 impl Fleets {
-    pub(crate) fn new(control: Arc<Control>, keys: Keys, presence: Arc<Presence>) -> Self {
-        Self { control, keys, presence, checked: OnceLock::new(), signatures: AtomicU64::new(0) }
+    pub(crate) fn new(control: Arc<Control>, keys: Keys, presence: Arc<Presence>, permits: Arc<Permits>) -> Self {
+        Self { control, keys, presence, permits, checked: OnceLock::new(), signatures: AtomicU64::new(0) }
     }
 
     /// The caller behind a device's token. Each call counts as a request of that device.
@@ -86,7 +93,9 @@ impl Fleets {
             Some(known) => known,
             None => {
                 self.signatures.fetch_add(1, Ordering::Relaxed);
-                let checked = Arc::new(Checked::of(jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?));
+                let device = jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?;
+                let share = self.permits.shares.of(Owner::device(&device.fleet, &device.id));
+                let checked = Arc::new(Checked::of(device, share));
                 self.checked.get_or_init(|| Cache::new(REMEMBERED)).insert(hash, Arc::clone(&checked));
                 checked
             }
@@ -98,19 +107,9 @@ impl Fleets {
             Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
         })?;
         let rate = checked.device.definition.rate;
-        checked.pace.lock().admit(1, rate, now_us()).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })?;
+        let volume = state.fleet_volume(&checked.device.fleet);
+        checked.share.admit_request(rate, volume).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })?;
         Ok(Caller { from, ..checked.caller.clone() })
-    }
-
-    /// Counts a request that was let in as so many operations instead of one.
-    ///
-    /// # Errors
-    /// Other requests have used up the device's rate since.
-    pub fn admit_batch(&self, bearer: &str, operations: usize) -> Result<(), ShutOut> {
-        let Some(checked) = self.remembered(&checksum::sha256(&[bearer.as_bytes()])) else { return Ok(()) };
-        let (rate, mut pace) = (checked.device.definition.rate, checked.pace.lock());
-        pace.refund(rate);
-        pace.admit(operations.max(1) as u64, rate, now_us()).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
     }
 
     fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
@@ -141,7 +140,7 @@ impl Fleets {
 }
 
 impl Checked {
-    fn of(device: Device) -> Self {
+    fn of(device: Device, share: Arc<Share>) -> Self {
         let device = Arc::new(device);
         let caller = Caller {
             // Without the id: logs and tables would get a row for each device.
@@ -149,8 +148,9 @@ impl Checked {
             scopes: device.definition.scopes().into(),
             via: Via::Token,
             device: Some(Arc::clone(&device)),
+            share: Some(Arc::clone(&share)),
             ..Caller::anonymous(None)
         };
-        Self { device, caller, pace: Mutex::default() }
+        Self { device, caller, share }
     }
 }

@@ -24,15 +24,15 @@ use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::{checksum, time};
 
 use ringfort_proto::control::Command;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::table::Table;
-use ringfort_proto::presence::{self, IDS_MAX, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
+use ringfort_proto::presence::{self, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
 
 mod keeper;
+mod room;
 pub mod view;
 
 /// Locks that the ids of a bucket share.
@@ -79,17 +79,6 @@ impl Tracked {
     async fn lock(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         Some(self.stripes.get(checksum::crc32c(&[id.as_bytes()]) as usize % STRIPES)?.lock().await)
     }
-
-    fn check_room(&self, id: &str) -> Result<(), NodeError> {
-        let is_full = self.roster.lock().as_ref().is_some_and(|roster| roster.size() >= IDS_MAX && !roster.has(id));
-        let table = self.table.lock();
-        if (is_full || table.count() >= IDS_MAX) && !table.has(id) {
-            return Err(Reason::Full
-                .because(format!("{IDS_MAX} ids are present in this bucket, which is the most"))
-                .into());
-        }
-        Ok(())
-    }
 }
 
 impl Presence {
@@ -109,7 +98,7 @@ impl Presence {
     pub async fn run(self: Arc<Self>) {
         let mut moved = self.control.moved();
         loop {
-            for bucket in self.control.view().state.buckets.keys().filter_map(|name| presence::bucket_of_rows(name)) {
+            for bucket in self.control.view().state.buckets_with_presence() {
                 self.tracked(bucket);
             }
             tokio::select! {
@@ -122,12 +111,13 @@ impl Presence {
     /// None where nobody has ever been present.
     fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<Tracked>> {
         let mut buckets = self.buckets.lock();
-        if let Some(tracked) = buckets.get(&bucket) {
+        let view = self.control.view();
+        if let Some(tracked) = buckets.get(&bucket).filter(|tracked| view.bucket(tracked.rows).is_some()) {
             return Some(Arc::clone(tracked));
         }
         let tracked = Arc::new(Tracked {
             bucket,
-            rows: self.control.view().state.buckets.get(&presence::rows_bucket(bucket))?.id,
+            rows: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
             table: Mutex::default(),
             roster: Mutex::default(),
             stripes: std::iter::repeat_with(Default::default).take(STRIPES).collect(),
@@ -154,6 +144,7 @@ impl Presence {
         let _turn = self.starting.lock().await;
         let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
         if find()?.is_none() {
+            self.make_room(caller).await?;
             self.control.order(caller, Command::StartPresence { bucket: bucket.to_owned() }).await?;
             self.control.group.catch_up().await?;
         }
@@ -180,12 +171,15 @@ impl Presence {
             None => Box::pin(self.start(caller, bucket)).await?,
         };
         if !tracked.table.lock().has(id) {
-            tracked.check_room(id)?;
+            tracked.check_room(id, caller.share.as_deref())?;
         }
         let row = Row { node: self.cluster.who.node, ttl_ms, since_ms: time::wall_ms(), value };
         self.renewals.fetch_add(1, Ordering::Relaxed);
         if tracked.table.lock().renew(id, &row, now_ms()) {
             return Ok(false);
+        }
+        if let Some(share) = &caller.share {
+            tracked.table.lock().assign(id, share.number());
         }
         let _turn = tracked.lock(id).await;
         // Again, because the entry may have ended during a long wait for the lock.
@@ -203,7 +197,7 @@ impl Presence {
     pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
         let Some(tracked) = self.find(bucket).await? else { return Ok(()) };
         let rows = Box::pin(self.fulfil(&tracked, id, Wish::Remove)).await?.unwrap_or_default();
-        self.doubt(tracked.bucket, id);
+        self.signed_off(tracked.bucket, id);
         // The watch tells them too, but a renewal that comes before it would write nothing.
         let others =
             rows.iter().map(|row| row.node).filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
@@ -212,10 +206,10 @@ impl Presence {
         Ok(())
     }
 
-    /// This node's row of an id may be gone.
-    pub(crate) fn doubt(&self, bucket: BucketId, id: &str) {
+    /// An id has departed, through this node or another.
+    pub(crate) fn signed_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
-        tracked.inspect(|tracked| tracked.table.lock().doubt(id));
+        tracked.inspect(|tracked| tracked.table.lock().signed_off(id, now_ms()));
     }
 
     /// How long a node has been silent; none while it is up.

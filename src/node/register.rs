@@ -21,6 +21,7 @@ use programs::Programs;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::ring;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Bucket, Command};
@@ -52,6 +53,8 @@ pub struct Counts {
     pub takeovers: u64,
     pub saves: u64,
     pub refused: u64,
+    /// Refused states that gave way to newer ones of their id.
+    pub dropped: u64,
     /// The register of the last refused save, and its time by the steady clock.
     pub last_refused: Option<(String, u64)>,
 }
@@ -169,8 +172,11 @@ impl Registers {
     ///
     /// # Errors
     /// [`NodeError`]. The request may be repeated: a life that holds the id gets the same fence.
-    pub async fn take(&self, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
+    pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
         let (began_ms, own) = (now_ms(), life.to_string());
+        if !caller.may(Need::Data) {
+            Box::pin(self.programs.check_is_known(life, &own)).await?;
+        }
         loop {
             let mut found = self.find(name, id).await?;
             self.programs.enrol(life, &own, found.place.bucket()).await?;
@@ -214,6 +220,7 @@ impl Registers {
         loop {
             let mut found = self.find(name, id).await?;
             let Some(etag) = found.etag.clone().filter(|_| found.row.may_save(fence, found.floor)) else {
+                Box::pin(self.drop_oldest_refused(&found.place, fence, &state)).await?;
                 let kept = Box::pin(self.keep(&found.place, caller.name.to_string(), fence, &state)).await?;
                 let mut counts = self.counts.lock();
                 counts.refused += 1;

@@ -1,6 +1,7 @@
 //! The configuration in force: this machine's own, which `app` reads from its file, over the settings of the cluster.
 //! Subsystems watch [`Settings`], so a change holds without a restart.
 
+pub mod secrets;
 pub mod shared;
 pub mod trial;
 
@@ -57,6 +58,8 @@ pub struct Settings {
     pub log_bytes_max: Option<u64>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
+    /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
+    pub token_volume: u64,
     pub backups: Option<Schedule>,
     pub mail: Option<MailOptions>,
     pub support: Support,
@@ -193,8 +196,14 @@ impl Configuration {
 
 fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &str) -> Settings {
     let config = machine.in_force.with_cluster(shared);
-    let (proxy, authorities) = config.way_out();
-    let vendor = |url| Vendor { url, proxy: proxy.clone(), authorities: authorities.clone() };
+    let vendor = |key, url: String| {
+        // An admin must not get the owner's secret through a proxy or an authority of their own.
+        let is_owners = !config.is_of_cluster(key);
+        let is_ignored = |way: &&str| is_owners && config.is_of_cluster(way) && secrets::reveals(way, &url);
+        let ignored = secrets::WAYS.into_iter().find(is_ignored);
+        let way = |way| config.named(way).filter(|_| ignored != Some(way));
+        Vendor { proxy: way("update_proxy"), authorities: way("update_ca"), ignored, url }
+    };
     let read = machine.read.with_cluster(shared);
     let entries = config.rows().zip(read.rows()).map(|(row, read)| ConfigEntry {
         key: row.key,
@@ -212,14 +221,15 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         import_dir: config.import_dir(),
         log_bytes_max: config.log_bytes_max(),
         cors_origins: config.cors_origins(),
+        token_volume: config.token_volume(),
         backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
         mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
         support: Support {
             key: config.support_key(),
-            upload: config.support_url().map(vendor),
+            upload: config.support_url().map(|url| vendor("support_url", url)),
             mail: config.list("support_mail"),
         },
-        vendor: config.update_url().map(vendor),
+        vendor: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
         snmp: config.named("snmp_master").map(Into::into),
         config: entries.collect(),

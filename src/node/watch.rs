@@ -15,6 +15,7 @@ use crate::control::Control;
 use crate::diagnostics::telemetry::Gauge;
 use crate::error::NodeError;
 use crate::kv::Keys;
+use crate::kv::admission::share::{Part, Pool, Share};
 use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::BucketId;
@@ -48,6 +49,8 @@ struct Watched {
     id: u64,
     bucket: BucketId,
     clients: Mutex<Clients>,
+    /// It counts in the share of the caller that started it.
+    _started_by: Option<Part>,
 }
 
 #[derive(Default)]
@@ -83,15 +86,18 @@ impl Watches {
     fn join<T>(
         self: &Arc<Self>,
         bucket: BucketId,
+        share: Option<&Arc<Share>>,
         add: impl FnOnce(&mut Clients) -> T,
     ) -> Result<(Arc<Watched>, T), NodeError> {
         let mut buckets = self.buckets.lock();
-        if !buckets.contains_key(&bucket) && buckets.len() >= WATCHED_BUCKETS_MAX {
+        let is_new = !buckets.contains_key(&bucket);
+        let started_by = share.filter(|_| is_new).map(|share| share.take(Pool::Watches, 1)).transpose()?;
+        if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
             let why = format!("clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most");
             return Err(ringfort_proto::control::rejection::Reason::Full.because(why).into());
         }
         let watched = buckets.entry(bucket).or_insert_with(|| {
-            let watched = Arc::new(Watched { id: draw(), bucket, clients: Mutex::default() });
+            let watched = Arc::new(Watched { id: draw(), bucket, clients: Mutex::default(), _started_by: started_by });
             let (watches, driven) = (Arc::clone(self), Arc::clone(&watched));
             // After a panic it starts again, with a reset.
             worker::keep("watch", move || driver::run(Arc::clone(&watches), Arc::clone(&driven)));

@@ -58,6 +58,7 @@ mod site;
 mod sources;
 pub mod stored;
 mod tasks;
+mod unmatched;
 pub mod update;
 pub mod voters;
 
@@ -316,6 +317,10 @@ pub enum Command {
     },
     /// Adds the internal bucket that remembers dropped results of the cache.
     StartCacheDrops,
+    /// Removes what [`Command::StartPresence`] has added, to make room for another bucket.
+    StopPresence {
+        bucket: String,
+    },
 }
 
 /// What a command brought about. Sent between nodes: variants are appended, never reordered.
@@ -513,6 +518,7 @@ impl State {
             Command::StartPresence { bucket } => self.start_presence(bucket),
             Command::RaiseFences { register, floor } => self.raise_fences(register, floor),
             Command::RaiseFloors { at_ms } => Ok(self.raise_floors(at_ms)),
+            Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::Ordered { by, what, command } => self.order(by, what, *command),
         }

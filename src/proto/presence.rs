@@ -24,8 +24,13 @@ pub const TTL_MS_MAX: u64 = 24 * 3_600_000;
 pub const TTL_MS_DEFAULT: u64 = 90_000;
 /// Ids of one bucket. Every node keeps all of them in memory.
 pub const IDS_MAX: usize = 500_000;
+/// Ids of one bucket that one device renews at one node. A token that devices share may go on up to [`IDS_OF_TOKENS_MAX`].
+pub const IDS_OF_A_DEVICE_MAX: u32 = 1000;
+pub const IDS_OF_TOKENS_MAX: usize = IDS_MAX / 8 * 7;
 /// Buckets with presence. Each takes one of every node's watches.
 pub const BUCKETS_MAX: usize = 16;
+/// A device token that reaches every bucket starts presence only while fewer than these have it.
+pub const BUCKETS_OF_TOKENS_MAX: usize = BUCKETS_MAX / 8 * 7;
 
 /// A node answers a watch once a second, so it may have taken renewals that long after it was last heard.
 const UNHEARD_MS: u64 = 1000;

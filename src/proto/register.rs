@@ -22,6 +22,9 @@ use ringfort_base::time;
 /// How long a refused state is kept.
 pub const REFUSED_TTL_MS: u64 = 30 * 86_400_000;
 
+/// Refused states of one id. A further one replaces the oldest.
+pub const REFUSED_MAX: usize = 16;
+
 /// The internal bucket with the refused states of a register.
 #[must_use]
 pub fn refused_bucket(register: BucketId) -> String {

@@ -33,6 +33,7 @@ head, body, signature = token().split(".")
 confused = f"{part({'alg': 'HS256'})}.{body}"
 good = {
     "EdDSA": token(),
+    "Ed25519": (text := f"{part({'alg': 'Ed25519'})}.{body}") + "." + part(ed.sign(text.encode())),
     "ES256": jwt.encode(claims, p256, "ES256", headers={"kid": "2026"}),
     "with times": token(exp=now + 600.5, nbf=int(now) + 20, iat=int(now), aud=["ringfort", "other"], serial=7),
 }

@@ -18,6 +18,10 @@ use crate::settings::run;
 use crate::support::{Node, Reply, assert_speed, call, client, command, ended, eventually, ringfort_in, send};
 use crate::tasks::ask;
 
+mod greedy;
+mod rights;
+mod shares;
+
 pub fn factory() -> Factory {
     Factory::new(keys::generate().unwrap().reveal().as_bytes()).unwrap()
 }

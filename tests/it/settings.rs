@@ -264,3 +264,38 @@ async fn the_examples_of_the_manual_run() {
     let out = run_manual(include_str!("../../docs/problems.md"), &node).await;
     assert!(out.contains("no_such_bucket") && out.contains("raedings") && out.contains("100 % of the time"), "{out}");
 }
+
+#[tokio::test]
+async fn an_admin_gets_no_hidden_secret_through_a_relay_a_proxy_or_an_authority() {
+    let dir = tempfile::tempdir().unwrap();
+    let vendor = crate::sources::server_that_says("HTTP/1.1 200 OK\r\n\r\n\"text of the server\"").await;
+    let of_owner = format!("{vendor}?sig=s3cret");
+    let node = Node::start_with(&dir.path().join("data"), &[], &[("RINGFORT_UPDATE_URL", &of_owner)]).await;
+    let admin = node.client("admin", &["admin"]).await;
+    let put =
+        async |key: &str, value: &str| ask(&admin, "PUT", &format!("settings/{key}"), json!({ "value": value })).await;
+
+    // Nothing listens there, so the answer shows that the request went around the proxy.
+    assert_eq!(put("update_proxy", "http://127.0.0.1:9").await.status, 200);
+    let tried = ask(&admin, "POST", "settings/updates/test", Value::Null).await;
+    assert!(
+        tried.text().contains("is no list of releases") && !tried.text().contains("text of the server"),
+        "{tried:?}"
+    );
+
+    assert_eq!(put("support_url", "http://127.0.0.1:9/in/?sig=s3cret").await.status, 200);
+    let moved = put("update_proxy", "http://127.0.0.1:10").await;
+    assert!(moved.status == 409 && moved.text().contains("unset `support_url`"), "{moved:?}");
+    assert_eq!(put("support_url", "https://127.0.0.1:9/in/?sig=s3cret").await.status, 200);
+    assert_eq!(
+        [put("update_proxy", "http://127.0.0.1:10").await.status, put("update_ca", "/ca.pem").await.status],
+        [200, 409]
+    );
+
+    // The relay of this password may stand in the file of some machine.
+    for (key, value) in [("mail_server", "smtp://127.0.0.1:9"), ("mail_ca", "/ca.pem")] {
+        set(&node, "mail_password", "s3cret").await;
+        assert_eq!(put(key, value).await.json()["dropped_password"], true, "{key}");
+        assert_eq!(get(&node, "/v1/settings/mail_password").await["is_set"], false);
+    }
+}

@@ -11,6 +11,9 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a reader may keep an answer waiting while others need its room.
 pub const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
+/// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
+pub const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;
+
 /// Bytes of an answer handed to an HTTP/1 connection at a time: what is not yet handed on is counted and can be cut.
 pub const ANSWER_PIECE_BYTES: usize = 64 * 1024;
 

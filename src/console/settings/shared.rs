@@ -16,10 +16,12 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_node::cluster::questions::Unanswered;
 use ringfort_node::error::NodeError;
+use ringfort_node::settings::secrets;
 use ringfort_node::settings::shared::SettingView;
 use ringfort_node::settings::trial::{self, Trial};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::settings::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
 
 pub const CHANGE: &str = "/settings/shared/{group}";
 /// The longest value with every byte escaped, and the short ones beside it.
@@ -148,12 +150,11 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
         };
         changes.extend(is_changed.then_some((key, typed)));
     }
-    let has = |wanted: &str| {
-        changes.iter().any(|(key, value)| *key == wanted && (wanted == MAIL_PASSWORD || !value.trim().is_empty()))
-    };
-    if has(MAIL_SERVER) && !has(MAIL_PASSWORD) && stored.contains_key(MAIL_SERVER) && stored.contains_key(MAIL_PASSWORD)
-    {
-        let detail = "the stored password is for the old relay; type the password for the new one, or remove it; nothing was changed";
+    let set = changes.iter().filter(|(key, value)| *key == MAIL_PASSWORD || !value.trim().is_empty());
+    let set = set.map(|(key, value)| ((*key).to_owned(), Some(Secret::new((*value).to_owned())))).collect();
+    if secrets::drops_password(&stored, &set, visit.caller.may(Need::Owner)) {
+        let detail = "the stored password is for the old relay and its authority; type the password for the new one, or remove \
+                      it; nothing was changed";
         return Err(Problem::unprocessable("password_needed", detail));
     }
     if !changes.is_empty() {

@@ -1,7 +1,5 @@
 //! `/settings/tokens`: what devices and programs show with each request.
 
-use std::collections::BTreeSet;
-
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
@@ -15,7 +13,8 @@ use ringfort_http::{path, query};
 use ringfort_node::Node;
 use ringfort_node::access::TokenView;
 use ringfort_node::error::NodeError;
-use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::rights::{Area, Rights, Subject};
+
 use ringfort_proto::access::scope::{Need, Scope};
 
 /// One token's page, as axum matches it.
@@ -45,8 +44,8 @@ struct Tokens {
     /// A command that uses it.
     try_it: String,
     buckets: Vec<String>,
-    /// Buckets that the new token names and that do not exist.
-    missing: BTreeSet<String>,
+    /// Of what the new token names and does not open.
+    warnings: Vec<String>,
 }
 
 #[derive(Template)]
@@ -69,7 +68,7 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
         secret: None,
         try_it: String::new(),
         buckets: node.buckets().into_iter().map(|(name, _)| name).collect(),
-        missing: BTreeSet::new(),
+        warnings: Vec::new(),
     }
 }
 
@@ -86,10 +85,9 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     let name = form.text("name").to_owned();
     match try_add(&node, &visit, &form).await {
         Ok((rights, secret)) => {
-            let (blank, try_it) = (blank(&node, &visit), first_use(&node, &rights));
-            let named = rights.only.iter().map(|area| area.bucket.clone());
-            let missing = named.filter(|bucket| !blank.buckets.contains(bucket)).collect();
-            page::render(&Tokens { name, secret: Some(secret), try_it, missing, ..blank })
+            let try_it = first_use(&node, &rights);
+            let warnings = node.state().warnings_of_token(&rights);
+            page::render(&Tokens { name, secret: Some(secret), try_it, warnings, ..blank(&node, &visit) })
         }
         Err(problem) => {
             let ticked = form.all("scope").filter_map(Scope::parse).collect();
@@ -114,6 +112,11 @@ async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Rights, Red
 
 /// Stores a value where the token may, and reads it; one that only reads lists keys.
 fn first_use(node: &Node, rights: &Rights) -> String {
+    match rights.only.first().map(Area::subject) {
+        Some(Subject::Document(name)) => return format!("ringfort document get {name}"),
+        Some(Subject::Sink(name)) => return format!("ringfort sink pull {name} --into events"),
+        Some(Subject::Bucket(_)) | None => {}
+    }
     let buckets = node.buckets();
     let first = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
     let place = rights.only.first().map_or_else(|| first.to_owned(), ToString::to_string);

@@ -237,7 +237,7 @@ impl Node {
         gauges.extend(self.fleets().gauges());
         gauges.extend(self.indexes().gauges());
         gauges.extend(self.keys().strong().gauges());
-        gauges.extend([self.tasks().gauge(), self.availability().gauge()]);
+        gauges.extend([self.tasks().gauge(), self.availability().gauge(), self.permits().shares.gauge()]);
         self.0.telemetry.prometheus(&gauges) + &self.refusals().prometheus()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Once};
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, signature};
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, signature};
 use ring::rand::SystemRandom;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey,
@@ -12,6 +12,7 @@ use ring::signature::{
 use serde::{Deserialize, Serialize};
 
 use super::keys;
+use ringfort_base::codec;
 use ringfort_proto::access::fleet::{self, Device, PublicKey};
 use ringfort_proto::control::State;
 
@@ -30,6 +31,49 @@ struct Claims {
     exp: Option<serde_json::Number>,
     #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<serde_json::Number>,
+    #[serde(skip_serializing)]
+    aud: Option<Audience>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Audience {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Audience {
+    fn is_ours(&self) -> bool {
+        match self {
+            Self::One(name) => name == AUDIENCE,
+            Self::Several(names) => names.iter().any(|name| name == AUDIENCE),
+        }
+    }
+}
+
+/// The library's header does not know the name `Ed25519` (RFC 9864), so the header is read here.
+#[derive(Deserialize)]
+struct SentHeader {
+    alg: String,
+    /// Extensions that a reader must understand (RFC 7515 §4.1.11). The only known one is `b64` (RFC 7797), as true.
+    crit: Option<Vec<String>>,
+    b64: Option<bool>,
+}
+
+impl SentHeader {
+    /// None for a token that is not understood.
+    fn algorithm_of(signed: &str) -> Option<Algorithm> {
+        let (header, _claims) = signed.split_once('.')?;
+        let Self { alg, crit, b64 } = serde_json::from_slice(&codec::from_base64url(header)?).ok()?;
+        if b64 == Some(false) || crit.is_some_and(|crit| crit != ["b64"] || b64.is_none()) {
+            return None;
+        }
+        match alg.as_str() {
+            "EdDSA" | "Ed25519" => Some(Algorithm::EdDSA),
+            "ES256" => Some(Algorithm::ES256),
+            _ => None,
+        }
+    }
 }
 
 /// The crate's own providers would bring a second library of ciphers, with RSA.
@@ -150,6 +194,7 @@ impl Factory {
             sub: id.to_owned(),
             exp: expires_ms.map(|ms| ms.div_ceil(1000).into()),
             nbf: None,
+            aud: None,
         };
         jsonwebtoken::encode(&self.header, &claims, &self.key).map_err(|error| error.to_string())
     }
@@ -158,41 +203,29 @@ impl Factory {
 /// Checks the signature and the form. The caller checks the times and the block list, on every request.
 pub(super) fn verify(token: &str, state: &State) -> Result<Device, String> {
     install_provider();
-    let unread = "this is no JWT with `alg` EdDSA or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
-    let unchecked = jsonwebtoken::dangerous::insecure_decode::<Claims>(token).map_err(|_broken| unread)?;
-    let algorithm =
-        Some(unchecked.header.alg).filter(|it| [Algorithm::EdDSA, Algorithm::ES256].contains(it)).ok_or(unread)?;
-    let definition = Arc::clone(state.sections.fleets.get(&unchecked.claims.iss).ok_or(FOREIGN)?.definition.arc());
-    let mut validation = Validation::new(algorithm);
-    validation.validate_exp = false;
-    validation.required_spec_claims.clear();
-    validation.set_audience(&[AUDIENCE]);
-    for (place, key) in definition.keys.iter().enumerate() {
+    let unread =
+        "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
+    let (signed, signature) = token.rsplit_once('.').ok_or(unread)?;
+    let algorithm = SentHeader::algorithm_of(signed).ok_or(unread)?;
+    let Claims { iss, sub, exp, nbf, aud } =
+        jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| unread)?;
+    let definition = Arc::clone(state.sections.fleets.get(&iss).ok_or(FOREIGN)?.definition.arc());
+    let has_signed = |key: &PublicKey| {
         // The key decides the algorithm, never the token.
         let key = match key {
             PublicKey::Ed25519(key) if algorithm == Algorithm::EdDSA => DecodingKey::from_ed_der(key),
             PublicKey::P256(point) if algorithm == Algorithm::ES256 => DecodingKey::from_ec_der(point),
-            PublicKey::Ed25519(_) | PublicKey::P256(_) => continue,
+            PublicKey::Ed25519(_) | PublicKey::P256(_) => return false,
         };
-        let Claims { iss, sub, exp, nbf } = match jsonwebtoken::decode(token, &key, &validation) {
-            Ok(checked) => checked.claims,
-            Err(error) if *error.kind() == ErrorKind::InvalidAudience => {
-                return Err(format!("this token's `aud` is not `{AUDIENCE}`"));
-            }
-            Err(_) => continue,
-        };
-        fleet::check_id(&sub)?;
-        let not_before_ms = nbf.as_ref().map_or(0, millis).saturating_sub(NOT_BEFORE_LEEWAY_MS);
-        return Ok(Device {
-            fleet: iss,
-            id: sub,
-            expires_ms: exp.as_ref().map(millis),
-            not_before_ms,
-            key: place,
-            definition: Arc::clone(&definition),
-        });
+        matches!(jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key, algorithm), Ok(true))
+    };
+    let key = definition.keys.iter().position(has_signed).ok_or(FOREIGN)?;
+    if aud.is_some_and(|aud| !aud.is_ours()) {
+        return Err(format!("this token's `aud` is not `{AUDIENCE}`"));
     }
-    Err(FOREIGN.to_owned())
+    fleet::check_id(&sub)?;
+    let not_before_ms = nbf.as_ref().map_or(0, millis).saturating_sub(NOT_BEFORE_LEEWAY_MS);
+    Ok(Device { fleet: iss, id: sub, expires_ms: exp.as_ref().map(millis), not_before_ms, key, definition })
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates, as a time should")]

@@ -15,6 +15,7 @@ use crate::presence::view::Present;
 use ringfort_base::time;
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Applied, Command, State};
 
@@ -30,6 +31,9 @@ pub struct Document {
     pub read: Vec<String>,
     pub write: Vec<String>,
     pub rate: Option<u32>,
+    /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +44,12 @@ pub struct FleetView {
     pub read: Vec<String>,
     pub write: Vec<String>,
     pub rate: u32,
+    #[serde(default)]
+    pub volume: u64,
     pub blocked: usize,
+    /// Of patterns that open nothing now.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +98,7 @@ impl Document {
             read: texts(&it.read),
             write: texts(&it.write),
             rate: Some(it.rate),
+            volume: None,
         }
     }
 
@@ -120,17 +130,27 @@ impl PartView {
 }
 
 impl FleetView {
-    fn of(name: &str, Fleet { definition, blocked }: &Fleet) -> Self {
+    fn of(state: &State, name: &str, Fleet { definition, blocked }: &Fleet) -> Self {
         let Document { keys, read, write, .. } = Document::of(definition);
-        let fingerprints = definition.keys.iter().map(fleet::PublicKey::fingerprint).collect();
-        Self { name: name.to_owned(), keys, fingerprints, read, write, rate: definition.rate, blocked: blocked.len() }
+        Self {
+            name: name.to_owned(),
+            keys,
+            fingerprints: definition.keys.iter().map(fleet::PublicKey::fingerprint).collect(),
+            read,
+            write,
+            rate: definition.rate,
+            volume: state.fleet_volume(name),
+            blocked: blocked.len(),
+            warnings: state.warnings_of_fleet(definition),
+        }
     }
 }
 
 impl Fleets {
     #[must_use]
     pub fn views(&self) -> Vec<FleetView> {
-        self.control.state().sections.fleets.iter().map(|(name, fleet)| FleetView::of(name, fleet)).collect()
+        let state = self.control.state();
+        state.sections.fleets.iter().map(|(name, fleet)| FleetView::of(&state, name, fleet)).collect()
     }
 
     /// It may have changed at another machine a moment ago.
@@ -142,7 +162,8 @@ impl Fleets {
     /// # Errors
     /// There is no such fleet.
     pub async fn view(&self, name: &str) -> Result<FleetView, NodeError> {
-        Ok(FleetView::of(name, &self.current(name).await?))
+        let fleet = self.current(name).await?;
+        Ok(FleetView::of(&self.control.state(), name, &fleet))
     }
 
     /// Creates a fleet or replaces its definition. Returns whether it is new.
@@ -157,8 +178,17 @@ impl Fleets {
         }
         let definition = document.parse()?;
         definition.check().map_err(|why| Reason::Invalid.because(why))?;
-        Ok(self.control.order(caller, Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })).await?
-            == Applied::Made)
+        document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
+        // Before the first command, so that a refusal changes nothing.
+        if document.volume.is_some_and(|volume| volume > 0) {
+            self.control.require_level(caller, Level::TWO).await?;
+        }
+        let put = FleetCommand::Put { name: name.to_owned(), definition };
+        let applied = self.control.order(caller, Command::Fleet(put)).await?;
+        if let Some(bytes_per_hour) = document.volume {
+            set_volume(&self.control, caller, name, bytes_per_hour).await?;
+        }
+        Ok(applied == Applied::Made)
     }
 
     /// # Errors
@@ -248,13 +278,24 @@ impl Fleets {
     }
 }
 
+async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_hour: u64) -> Result<(), NodeError> {
+    // Below level 2 no fleet has a limit.
+    if bytes_per_hour == 0 && control.state().level() < Level::TWO {
+        return Ok(());
+    }
+    let command = FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour };
+    control.order(caller, Command::Fleet(command)).await.map(drop)
+}
+
 /// The lines of all fleets for a backup.
 pub(crate) fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
     state.sections.fleets.iter().flat_map(|(name, Fleet { definition, blocked })| {
         let mut ids = blocked.iter();
+        // Release 0.3.0 reads no `volume`, and none of its fleets has a limit.
+        let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
         (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
             name: name.clone(),
-            definition: Document::of(definition),
+            definition: Document { volume, ..Document::of(definition) },
             blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
         })
     })
@@ -266,12 +307,15 @@ fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand
     let (mut commands, mut kept) = (Vec::new(), Vec::new());
     for lines in saved.chunk_by(|one, next| one.name == next.name) {
         let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
+        let bytes_per_hour = definition.volume.unwrap_or(0);
         let definition = definition.parse()?;
         let known = state.fleet(name).ok().filter(|known| !known.definition.keys.is_empty());
         let put = |definition| FleetCommand::Put { name: name.clone(), definition };
         // The keys come last, so that a blocked device is at no time let in.
         if known.is_none() {
             commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
+            let needs_volume = bytes_per_hour > 0 || state.level().max(definition.level()) >= Level::TWO;
+            commands.extend(needs_volume.then(|| FleetCommand::SetVolume { name: name.clone(), bytes_per_hour }));
         }
         commands.extend(lines.iter().map(|line| FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }));
         match known {

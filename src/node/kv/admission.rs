@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use self::share::{Part, Pool, Share, Shares};
 use crate::access::Caller;
 use crate::connections::ConnectionLimits;
 use crate::error::NodeError;
@@ -14,6 +15,8 @@ use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
 use ringfort_base::limits::{LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BYTES};
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
+
+pub mod share;
 
 /// Streams of events at once: a few programs of each operator. Apart from the console's, so that neither takes the other's.
 pub const EVENT_STREAMS_MAX: usize = 64;
@@ -29,6 +32,8 @@ const REQUESTS_WAITING_MAX: usize = 10_000;
 /// How long a request waits in line before it gets 503. A refusal costs about as much as a write, and many clients ask again
 /// at once: without the wait a node would do little else than refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a request of a device waits for its own earlier ones. It may send all that it has at once, as after an outage.
+const DEVICE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Lists being made at once: each asks all partitions and keeps a thread meanwhile; further ones wait for their turn.
 const LISTS_MAX: usize = 32;
@@ -45,9 +50,22 @@ const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
 /// A place, room or turn.
 pub type Permit = OwnedSemaphorePermit;
 
+/// The place of a request at work.
+pub struct Slot {
+    _of_all: Permit,
+    _of_share: Option<Permit>,
+}
+
+/// The place of a long poll or a stream.
+pub struct WaitPlace {
+    _of_all: Permit,
+    _of_share: Option<Part>,
+}
+
 /// All of them.
 pub struct Permits {
     pub connections: ConnectionLimits,
+    pub shares: Shares,
     requests: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
     small_bodies: Arc<Semaphore>,
@@ -67,7 +85,10 @@ impl Permits {
     #[must_use]
     pub fn new(connections: ConnectionLimits) -> Self {
         let free = |places| Arc::new(Semaphore::new(places));
+        // They leave a twentieth of the connections to other requests.
+        let waits = connections.all - connections.all.div_ceil(20);
         Self {
+            shares: Shares::new(connections.all, waits),
             requests: free(REQUESTS_MAX),
             waiting: free(REQUESTS_WAITING_MAX),
             small_bodies: free(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
@@ -79,8 +100,7 @@ impl Permits {
             events: free(EVENT_STREAMS_MAX),
             owner_streams: free(OWNER_STREAMS_MAX),
             log_searches: free(LOG_SEARCHES_MAX),
-            // They leave a twentieth of the connections to other requests.
-            long_polls: free(connections.all - connections.all.div_ceil(20)),
+            long_polls: free(waits),
             connections,
         }
     }
@@ -107,10 +127,13 @@ impl Permits {
         take(self.streams_of(caller, &self.live), 1)
     }
 
-    /// A place for a long poll or a stream of changes; none where all are taken.
-    #[must_use]
-    pub fn enter_long_poll(&self) -> Option<Permit> {
-        take(&self.long_polls, 1).ok()
+    /// A place for a long poll or a stream of changes.
+    ///
+    /// # Errors
+    /// [`NodeError::Busy`] where all are taken, and [`NodeError::ShareUsedUp`].
+    pub fn enter_long_poll(&self, caller: &Caller) -> Result<WaitPlace, NodeError> {
+        let of_share = caller.share.as_ref().map(|share| share.take(Pool::Waits, 1)).transpose()?;
+        Ok(WaitPlace { _of_all: take(&self.long_polls, 1)?, _of_share: of_share })
     }
 
     /// A turn to look through a book.
@@ -138,20 +161,29 @@ impl Permits {
         REQUESTS_MAX.saturating_sub(self.requests.available_permits())
     }
 
-    /// A place for one request.
-    ///
-    /// # Errors
-    /// [`NodeError::Busy`] where all are taken.
-    pub fn enter(&self) -> Result<Permit, NodeError> {
-        take(&self.requests, 1)
+    /// A place for one request; none where it has to wait.
+    #[must_use]
+    pub fn enter(&self, share: Option<&Share>) -> Option<Slot> {
+        let of_share = share.map(|share| take(&share.at_work, 1)).transpose().ok()?;
+        Some(Slot { _of_all: take(&self.requests, 1).ok()?, _of_share: of_share })
     }
 
-    /// The same after a short wait in line.
+    /// The same after a short wait: first for the caller's own requests, then in the line of all.
     ///
     /// # Errors
-    /// [`NodeError::Busy`] where the line is full or too slow.
-    pub async fn wait_to_enter(self: Arc<Self>) -> Result<Permit, NodeError> {
-        self.wait_in_line(pulse::standstills).await
+    /// [`NodeError::Busy`] where the line is full or too slow, and [`NodeError::ShareUsedUp`].
+    pub async fn wait_to_enter(self: Arc<Self>, share: Option<Arc<Share>>) -> Result<Slot, NodeError> {
+        let pauses = pulse::standstills();
+        let mut of_share = None;
+        if let Some(share) = share {
+            let within = if share.is_of_device() { DEVICE_WAIT_MAX } else { REQUEST_WAIT_MAX };
+            let turn = timeout(within, Arc::clone(&share.at_work).acquire_owned()).await;
+            of_share = Some(turn.ok().and_then(Result::ok).ok_or_else(|| share.refuse_turn())?);
+        }
+        if pulse::standstills() != pauses {
+            return Err(NodeError::Busy);
+        }
+        Ok(Slot { _of_all: self.wait_in_line(pulse::standstills).await?, _of_share: of_share })
     }
 
     /// Whether the line is full.

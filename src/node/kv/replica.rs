@@ -104,7 +104,7 @@ impl Node {
         } else if let Request::Lease { job, ask } = request {
             Response::Lease(self.cache().answer(job, ask).await)
         } else if let Request::SignedOff { bucket, id } = request {
-            self.presence().doubt(bucket, &id);
+            self.presence().signed_off(bucket, &id);
             Response::Received
         } else {
             self.remembered(from)

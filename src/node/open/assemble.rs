@@ -126,7 +126,7 @@ pub(super) fn assemble(
     ));
     let presence =
         Arc::new(Presence::new(control.clone(), cluster.clone(), keys.clone(), watches.clone(), stopping.clone()));
-    let fleets = Arc::new(Fleets::new(control.clone(), keys.clone(), presence.clone()));
+    let fleets = Arc::new(Fleets::new(control.clone(), keys.clone(), presence.clone(), permits.clone()));
     Ok(Node(Arc::new(Inner {
         availability: Arc::new(Availability::open(
             &options.data.join(blackbox::DIR),

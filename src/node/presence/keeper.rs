@@ -28,7 +28,7 @@ const DEPARTURES_AT_ONCE: usize = 128;
 const SETTLE_MS: u64 = 3000;
 
 impl Presence {
-    /// Runs until the bucket is removed or the node stops.
+    /// Runs until the bucket or its presence is removed, or the node stops.
     pub(super) async fn keep(self: Arc<Self>, tracked: Arc<Tracked>) {
         let mut moved = self.control.moved();
         let removed = async {
@@ -43,7 +43,9 @@ impl Presence {
             () = Box::pin(self.follow(&tracked)) => {}
             () = Box::pin(self.remove_silent(&tracked)) => {}
         }
-        self.buckets.lock().remove(&tracked.bucket);
+        // The bucket's presence may have begun again already.
+        self.buckets.lock().retain(|_, other| other.rows != tracked.rows);
+        self.watches.announce_reset(tracked.bucket);
         self.keys.purge(tracked.rows);
     }
 

@@ -12,6 +12,7 @@ use crate::kv::list::Range;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time;
+use ringfort_proto::kv::embed;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{Count, Roster};
 use ringfort_proto::presence::{self, Row};
@@ -29,7 +30,7 @@ pub struct Present {
     pub ttl: String,
     /// The names of the machines at which it renews.
     pub machines: Vec<String>,
-    /// What it sent, if that is JSON.
+    /// What it sent, if that is JSON that every parser takes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
     /// What it sent otherwise.
@@ -114,7 +115,7 @@ impl Presence {
     }
 
     /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has every acknowledged change.
-    async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
+    pub(super) async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
         let is_up = |node| self.cluster.is_up(node);
         if let Some(roster) = tracked.roster.lock().as_ref().filter(|roster| roster.size() > LIST_PAGE_MAX) {
             return Ok(roster.count(prefix, is_up));
@@ -134,7 +135,7 @@ impl Presence {
 
     fn present(&self, id: &str, rows: &[Row]) -> Option<Present> {
         let (since_ms, sent) = presence::fold(rows)?;
-        let value = serde_json::from_slice(&sent.0).ok();
+        let value = embed::Json::of(&sent.0).portable().and_then(|json| serde_json::from_str(json.get()).ok());
         let mut machines: Vec<String> = rows.iter().map(|row| self.name_of(row.node)).collect();
         machines.sort();
         machines.dedup();

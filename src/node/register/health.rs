@@ -12,13 +12,18 @@ use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 const ALARM_MS: u64 = 10 * 60_000;
 
 impl Registers {
-    pub(crate) fn gauges(&self) -> [Gauge; 4] {
+    pub(crate) fn gauges(&self) -> [Gauge; 5] {
         let (counts, gauge) = (self.counts(), |name, help, value| Gauge { name, help, value });
         [
             gauge("ringfort_register_takes_total", "Takes of ids that this machine granted.", counts.takes),
             gauge("ringfort_register_takeovers_total", "Those of them whose holder had not let go.", counts.takeovers),
             gauge("ringfort_register_saves_total", "States that were saved through this machine.", counts.saves),
             gauge("ringfort_register_refused_total", "Saves that came under an old fence.", counts.refused),
+            gauge(
+                "ringfort_register_dropped_total",
+                "Refused states that gave way to newer ones of their id.",
+                counts.dropped,
+            ),
         ]
     }
 

@@ -98,6 +98,21 @@ impl Programs {
         Arc::clone(&heard.0)
     }
 
+    /// Refuses a life that no heartbeat has given. An enrolment counts as a heartbeat, so a caller that may send none could
+    /// otherwise fill the list of programs.
+    pub(super) async fn check_is_known(&self, life: &Life, text: &str) -> Result<(), NodeError> {
+        if is_known(&self.control.state().tasks.lives, text) {
+            return Ok(());
+        }
+        if let TaskResponse::Programs(all) = self.tasks.ask_about_lives(TaskRequest::Programs).await?
+            && all.iter().any(|(program, _)| program.life == *life)
+        {
+            return Ok(());
+        }
+        let why = "no heartbeat has given this life, and a heartbeat needs the scope data; nothing was changed";
+        Err(NodeError::Forbidden(why.to_owned()))
+    }
+
     /// Returns when the control state has this life, which must be before any row names it.
     pub(super) async fn enrol(&self, life: &Life, text: &str, register: BucketId) -> Result<(), NodeError> {
         let lives = self.control.state().tasks.lives.clone();

@@ -10,14 +10,14 @@ use crate::access::Caller;
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
 use crate::kv::coordinator::bucket_gone;
-use crate::kv::list::Range;
+use crate::kv::list::{Listed, Range};
 use ringfort_base::{checksum, codec, time};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 
 use ringfort_proto::kv::object::{Action, Object};
-use ringfort_proto::kv::rows::Way;
-use ringfort_proto::register::{RefusedState, Row, refused_bucket};
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::register::{REFUSED_MAX, RefusedState, Row, refused_bucket};
 
 const PAGE_MAX: usize = 100;
 
@@ -49,7 +49,36 @@ fn key_of(id: &[u8], name: &str) -> String {
     format!("{}/{name}", codec::hex(&checksum::sha256_16(&[id])))
 }
 
+fn name_of(fence: u64, state: &Stored) -> String {
+    let digest = checksum::sha256_u64(&[state.content_type.as_bytes(), b"\0", &state.body.0]);
+    format!("{fence:016x}-{digest:016x}")
+}
+
 impl Registers {
+    /// Makes room for this state among those of its id.
+    pub(super) async fn drop_oldest_refused(
+        &self,
+        place: &IndexKey,
+        fence: u64,
+        state: &Stored,
+    ) -> Result<(), NodeError> {
+        let bucket = self.control.state().buckets.get(&refused_bucket(place.bucket())).map(|bucket| bucket.id);
+        let bucket = bucket.ok_or_else(|| bucket_gone(place))?;
+        let prefix = key_of(place.user_key(), "");
+        let range = Range { prefix: prefix.clone().into(), after: Vec::new(), way: Way::Forward };
+        let (page, _) = self.keys.list_bucket(bucket, range, PAGE_MAX, Depth::Brief).await?;
+        let own = name_of(fence, state);
+        let named =
+            |kept: Listed| Some((kept.at_ms, String::from_utf8(kept.key).ok()?.strip_prefix(&prefix)?.to_owned()));
+        let mut others: Vec<_> = page.keys.into_iter().filter_map(named).filter(|(_, name)| *name != own).collect();
+        others.sort_unstable();
+        for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
+            self.write_refused(place, name, Action::Delete).await?;
+            self.counts.lock().dropped += 1;
+        }
+        Ok(())
+    }
+
     async fn write_refused(&self, place: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
         let view = self.control.view();
         let bucket = view.state.buckets.get(&refused_bucket(place.bucket())).ok_or_else(|| bucket_gone(place))?;
@@ -64,8 +93,8 @@ impl Registers {
         fence: u64,
         state: &Stored,
     ) -> Result<String, NodeError> {
-        let digest = checksum::sha256_u64(&[state.content_type.as_bytes(), b"\0", &state.body.0]);
-        let (name, mut row) = (format!("{fence:016x}-{digest:016x}"), Row::default());
+        let name = name_of(fence, state);
+        let mut row = Row::default();
         row.fence = fence;
         row.set_state(Some(state));
         let kept = RefusedState {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Configuration;
+use super::{Configuration, secrets};
 use crate::access::Caller;
 use crate::cluster::questions::{ASK_WITHIN, Unanswered};
 use crate::diagnostics::mail::options;
@@ -17,7 +17,7 @@ use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
-use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD};
+use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
 
@@ -54,7 +54,7 @@ pub struct SettingsView {
 /// What a change did besides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
-    /// The relay is another one now, so its password must be set again.
+    /// The relay or its authority is another one now, so its password must be set again.
     pub dropped_password: bool,
 }
 
@@ -124,13 +124,22 @@ impl Configuration {
         // The audit names the old values, so this copy must be current.
         self.control.group.catch_up().await?;
         let old = self.control.state().sections.settings.clone();
-        let dropped_password = settings::drops_password(&old, &changes);
+        let is_owner = caller.may(Need::Owner);
+        if let Some((way, address)) = secrets::revealed(&old, &changes).filter(|_| !is_owner) {
+            return Err(Reason::Conflict
+                .because(format!(
+                    "{way}: it could reveal the secret in `{address}`; nothing was changed; unset `{address}`, set `{way}`, and \
+                     set `{address}` again"
+                ))
+                .into());
+        }
+        let dropped_password = secrets::drops_password(&old, &changes, is_owner);
+        changes.extend(dropped_password.then(|| (MAIL_PASSWORD.to_owned(), None)));
         let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
         let differing = changes.iter().filter(|(key, new)| old.get(*key) != new.as_ref());
-        let mut words: Vec<_> = differing
+        let words: Vec<_> = differing
             .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))
             .collect();
-        words.extend(dropped_password.then(|| shared::change_in_words(MAIL_PASSWORD, "", "")));
         if !words.is_empty() {
             let what = format!("changes the settings: {}", words.join("; "));
             self.control.order_in_words(caller, what, Command::Set(changes)).await?;
@@ -177,11 +186,17 @@ impl Configuration {
         saved: &BTreeMap<String, String>,
     ) -> Result<Vec<String>, NodeError> {
         let (state, mut values, mut kept) = (self.control.state(), Vec::new(), Vec::new());
+        let reveals = |key: &String, value: &String| {
+            let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
+            !caller.may(Need::Owner) && secrets::revealed(&state.sections.settings, &change).is_some()
+        };
         for (key, value) in saved {
             match state.sections.settings.get(key) {
                 Some(here) if here.reveal() == value => {}
                 // An admin can write any file, so a backup must not be a way around the owner.
-                None if self.checked(caller, key, value).await.is_ok() => values.push((key.as_str(), value.as_str())),
+                None if !reveals(key, value) && self.checked(caller, key, value).await.is_ok() => {
+                    values.push((key.as_str(), value.as_str()))
+                }
                 Some(_) | None => kept.push(format!("setting {key}")),
             }
         }

@@ -19,7 +19,7 @@ use ureq::{Agent, Error, Proxy, ResponseExt};
 use crate::diagnostics::status::TARGET;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{redact, release};
-use ringfort_net::{resolve, roots};
+use ringfort_net::{call, resolve, roots};
 
 /// For a whole download over a slow line.
 const PATIENCE: Duration = Duration::from_secs(3600);
@@ -45,22 +45,31 @@ pub struct Vendor {
     pub proxy: Option<String>,
     /// Authorities that the server is checked by; those of the system where none are named.
     pub authorities: Option<String>,
+    /// A setting of the cluster that does not apply, because it could reveal the owner's secret.
+    pub ignored: Option<&'static str>,
 }
 
 impl Vendor {
+    /// Adds to a failure what may have caused it.
+    fn explained(&self, failure: &str) -> String {
+        let failure = redact::addresses(failure);
+        let Some(key) = self.ignored else { return failure };
+        format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
+    }
+
     /// The newest release that is newer than `than`, written to `to`; none where there is none. Blocks.
     ///
     /// # Errors
     /// For people.
     pub fn fetch(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
         // The libraries' messages quote addresses too.
-        let failed = |error: String| redact::addresses(&format!("{} failed: {error}; nothing was changed", self.url));
+        let failed = |error: String| self.explained(&format!("{} failed: {error}; nothing was changed", self.url));
         self.download(than, channel, to).map_err(failed)
     }
 
     /// Reads the list. Blocks.
     pub(crate) fn try_list(&self) -> Result<String, String> {
-        let releases = self.agent().and_then(|agent| self.releases(&agent)).map_err(|why| redact::addresses(&why))?;
+        let releases = self.agent().and_then(|agent| self.releases(&agent)).map_err(|why| self.explained(&why))?;
         let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
         Ok(newest.map_or_else(
             || "the vendor's list has no release".to_owned(),
@@ -74,7 +83,7 @@ impl Vendor {
         let url = redact::addresses(&self.url);
         answer
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
-            .map_err(|error| redact::addresses(&format!("{url}: {error}")))
+            .map_err(|error| self.explained(&format!("{url}: {error}")))
     }
 
     fn releases(&self, agent: &Agent) -> Result<Vec<Release>, String> {
@@ -82,7 +91,9 @@ impl Vendor {
         // File names are relative to where the list was found in the end. A query may have slashes.
         let found_at = response.get_uri().to_string();
         let list = response.body_mut().with_config().limit(LIST_BYTES_MAX).read_to_string().map_err(words)?;
-        parse_manifest(&list, found_at.split('?').next().unwrap_or_default()).map_err(words)
+        let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default());
+        // The parser's message quotes the answer, and an admin can name any server of the site.
+        releases.map_err(|_quotes| format!("its answer of {} bytes is no list of releases", list.len()))
     }
 
     fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
@@ -165,6 +176,12 @@ impl Resolver for Names {
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 });
         let found = self.0.block_on(resolve::resolve(host, port));
         let found: Vec<SocketAddr> = found.map_err(|error| Error::Io(std::io::Error::other(error)))?;
+        // Also after a redirect.
+        if found.iter().any(call::is_link_local) {
+            return Err(Error::Io(io::Error::other(format!(
+                "{host} has a link-local address, which Ringfort does not call"
+            ))));
+        }
         let mut addresses = self.empty();
         // The list has room for sixteen.
         found.into_iter().take(16).for_each(|address| addresses.push(address));

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::event::Change;
-use super::{Watched, Watches};
+use super::{Clients, Watched, Watches};
 use crate::access::Caller;
 use crate::cluster::view::now_ms;
 use crate::error::NodeError;
+use crate::kv::admission::share::Share;
 use ringfort_base::id::BucketId;
 use ringfort_proto::watch::audience::Next;
 
@@ -49,6 +50,7 @@ pub struct Subscription {
     /// None while there is no such bucket.
     joined: Option<(Arc<Watched>, watch::Receiver<()>)>,
     seen: Option<u64>,
+    share: Option<Arc<Share>>,
 }
 
 impl Watches {
@@ -60,6 +62,7 @@ impl Watches {
             prefix: Vec::new(),
             joined: None,
             seen: None,
+            share: None,
         };
         subscription.join(bucket).map(|()| subscription)
     }
@@ -76,8 +79,14 @@ impl Watches {
         after: Option<EventId>,
     ) -> Result<Subscription, NodeError> {
         let id = self.resolve(caller, bucket).await?;
-        let mut subscription =
-            Subscription { watches: Arc::clone(self), bucket: bucket.to_owned(), prefix, joined: None, seen: None };
+        let mut subscription = Subscription {
+            watches: Arc::clone(self),
+            bucket: bucket.to_owned(),
+            prefix,
+            joined: None,
+            seen: None,
+            share: caller.share.clone(),
+        };
         subscription.join(id)?;
         let watch = subscription.id().watch;
         subscription.seen = after.filter(|after| after.watch == watch).map(|after| after.number);
@@ -87,7 +96,8 @@ impl Watches {
 
 impl Subscription {
     fn join(&mut self, bucket: BucketId) -> Result<(), NodeError> {
-        self.joined = Some(self.watches.join(bucket, |clients| clients.audience.join(&self.prefix).subscribe())?);
+        let add = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
+        self.joined = Some(self.watches.join(bucket, self.share.as_ref(), add)?);
         Ok(())
     }
 

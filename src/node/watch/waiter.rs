@@ -29,8 +29,9 @@ impl Watches {
     /// As [`Self::subscribe`].
     pub async fn waiter(self: &Arc<Self>, caller: &Caller, bucket: &str, key: &Key) -> Result<Waiter, NodeError> {
         let id = self.resolve(caller, bucket).await?;
-        let (watched, read) =
-            self.join(id, |clients| clients.waiters.entry(key.as_bytes().to_vec()).or_default().subscribe())?;
+        let (watched, read) = self.join(id, caller.share.as_ref(), |clients| {
+            clients.waiters.entry(key.as_bytes().to_vec()).or_default().subscribe()
+        })?;
         Ok(Waiter { keys: self.keys.clone(), watched, bucket: bucket.to_owned(), key: key.clone(), read })
     }
 }

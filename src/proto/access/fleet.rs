@@ -6,8 +6,9 @@ use std::sync::Arc;
 use ringfort_base::{checksum, codec};
 use serde::{Deserialize, Serialize};
 
-use super::rights::Area;
+use super::rights::{self, Area, Subject};
 use super::scope::{Need, Scope};
+use crate::control::format::Level;
 
 /// Stands for the device's id in a pattern.
 pub const ID: &str = "{id}";
@@ -18,6 +19,11 @@ pub const KEYS_MAX: usize = 8;
 pub const PATTERNS_MAX: usize = 16;
 pub const RATE_DEFAULT: u32 = 100;
 pub const RATE_MAX: u32 = 1_000_000;
+/// Bytes that one device may write in an hour at one machine.
+pub const VOLUME_DEFAULT: u64 = 64 * 1024 * 1024;
+/// The largest value must fit.
+const VOLUME_MIN: u64 = 1024 * 1024;
+const HOUR_MS: u128 = 3_600_000;
 /// A device may send the requests of so many seconds at once, as after an outage.
 const BURST_US: u64 = 5_000_000;
 
@@ -109,6 +115,12 @@ impl Pattern {
         if [head, tail.unwrap_or_default()].iter().any(|part| part.contains(['{', '}'])) {
             return wrong("it may have `{id}` once, and no other braces");
         }
+        if text.starts_with(rights::SINK) {
+            return wrong("a device cannot pull a sink; make a token with `--only sink:NAME`");
+        }
+        if tail.is_some() && text.starts_with(rights::DOCUMENT) {
+            return wrong("a document is the same for all devices, so its name has no `{id}`");
+        }
         if tail.is_some() && !head.contains('/') {
             return wrong("it begins with a bucket and a slash, such as `readings/{id}/`");
         }
@@ -164,6 +176,12 @@ impl Definition {
         self.read.iter().chain(&self.write)
     }
 
+    /// The format level that a cluster needs to store it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.patterns().map(|pattern| pattern.head.level()).fold(Level::ONE, Level::max)
+    }
+
     #[must_use]
     pub fn scopes(&self) -> &'static [Scope] {
         match (self.read.is_empty(), self.write.is_empty()) {
@@ -181,6 +199,9 @@ impl Definition {
         }
         if self.patterns().next().is_none() {
             return Err("a fleet needs a pattern to read or to write, such as `readings/{id}/`".to_owned());
+        }
+        if let Some(pattern) = self.write.iter().find(|it| matches!(it.head.subject(), Subject::Document(_))) {
+            return Err(format!("write: a device can only read `{pattern}`"));
         }
         if self.read.len().max(self.write.len()) > PATTERNS_MAX {
             return Err(format!("a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"));
@@ -248,6 +269,46 @@ impl Pace {
     }
 }
 
+/// # Errors
+/// It is too small, and not 0, which means no limit.
+pub fn check_volume(bytes_per_hour: u64) -> Result<(), String> {
+    if bytes_per_hour == 0 || bytes_per_hour >= VOLUME_MIN {
+        return Ok(());
+    }
+    Err("volume: at least 1 MiB an hour, or 0 for no limit".to_owned())
+}
+
+/// What one device has written lately, as a bucket that leaks the fleet's volume in each hour.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Volume {
+    /// Bytes times the milliseconds of an hour, so that no fraction of a byte is lost.
+    level: u128,
+    at_ms: u64,
+}
+
+impl Volume {
+    /// Counts bytes unless the device has used up the volume of an hour. The last write may overdraw it.
+    ///
+    /// # Errors
+    /// The seconds until the device may write again.
+    pub fn admit(&mut self, bytes: u64, bytes_per_hour: u64, now_ms: u64) -> Result<(), u64> {
+        let per_hour = u128::from(bytes_per_hour.max(1));
+        self.level = self.level.saturating_sub(u128::from(now_ms.saturating_sub(self.at_ms)) * per_hour);
+        self.at_ms = self.at_ms.max(now_ms);
+        if let Some(over) = self.level.checked_sub(per_hour * HOUR_MS) {
+            return Err(u64::try_from(over / per_hour / 1000 + 1).unwrap_or(u64::MAX));
+        }
+        self.level += u128::from(bytes) * HOUR_MS;
+        Ok(())
+    }
+
+    /// The bytes that still count.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        u64::try_from(self.level / HOUR_MS).unwrap_or(u64::MAX)
+    }
+}
+
 fn cost_us(requests: u64, rate: u32) -> u64 {
     requests * 1_000_000 / u64::from(rate.max(1))
 }
@@ -311,5 +372,29 @@ mod tests {
         let mut admitted =
             |second: u64| (0..10_000).filter(|n| pace.admit(1, 100, second * 1_000_000 + n * 100).is_ok()).count();
         assert_eq!([admitted(1), admitted(2), admitted(3), admitted(100)], [600, 100, 100, 600]);
+    }
+
+    #[test]
+    fn a_device_writes_one_volume_at_once_and_then_one_in_each_hour() {
+        const MIB: u64 = 1024 * 1024;
+        let mut volume = super::Volume::default();
+        let mut write_during = |span_ms: std::ops::Range<u64>| {
+            span_ms.step_by(10).filter(|now_ms| volume.admit(MIB, 60 * MIB, *now_ms).is_ok()).count()
+        };
+        assert_eq!(write_during(0..1000), 61);
+        assert_eq!(write_during(1000..3_601_000), 60);
+        assert_eq!(volume.admit(0, 60 * MIB, 3_601_000), Err(60));
+        assert_eq!(volume.admit(0, 120 * MIB, 3_601_000), Ok(()), "a larger volume holds at once");
+    }
+
+    #[test]
+    fn a_fleet_reads_whole_documents_and_writes_none() {
+        let hours = super::Pattern::parse("document:hours").unwrap();
+        let fleet = |read, write| super::Definition { keys: Vec::new(), read, write, rate: 1 };
+        assert!(fleet(vec![hours.clone()], Vec::new()).check().is_ok());
+        assert!(fleet(Vec::new(), vec![hours]).check().is_err());
+        for bad in ["document:{id}", "document:a/{id}", "sink:office"] {
+            assert!(super::Pattern::parse(bad).is_err(), "{bad}");
+        }
     }
 }

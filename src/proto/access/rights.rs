@@ -5,32 +5,80 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::scope::Scope;
+use crate::control::format::Level;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
 /// Bytes of their names together: one bucket with the longest prefix, so that all tokens fit the control state.
 const TOKEN_AREAS_BYTES_MAX: usize = 1536;
 
-/// A bucket, or the keys in it that begin with a prefix. People write it as a key's path has it: `readings/site-7/`.
+/// Before a name in the place of a bucket's. No bucket has a colon, so a release that lacks these opens nothing for them.
+pub const DOCUMENT: &str = "document:";
+pub const SINK: &str = "sink:";
+
+/// A bucket, or the keys in it that begin with a prefix. People write it as a key's path has it: `readings/site-7/`. It can also
+/// be one document or one sink.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Area {
+    /// A bucket's name, `document:NAME` or `sink:NAME`.
     pub bucket: String,
     /// How its keys begin; empty for all of them.
     pub prefix: String,
 }
 
+/// What an area names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject<'a> {
+    Bucket(&'a str),
+    Document(&'a str),
+    Sink(&'a str),
+}
+
 impl Area {
-    /// Reads `BUCKET` or `BUCKET/PREFIX`. The prefix is taken as it is.
+    /// Reads `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
     ///
     /// # Errors
     /// A sentence that says what is expected.
     pub fn parse(text: &str) -> Result<Self, String> {
+        match text.strip_prefix(DOCUMENT).or_else(|| text.strip_prefix(SINK)) {
+            None => Self::parse_keys(text),
+            Some(name) if key::check_bucket_name(name).is_ok() => {
+                Ok(Self { bucket: text.to_owned(), prefix: String::new() })
+            }
+            Some(_) => Err(format!(
+                "`{}` is no part of the data: one whole name follows the colon, such as `document:hours`",
+                text.escape_debug()
+            )),
+        }
+    }
+
+    /// Reads `BUCKET` or `BUCKET/PREFIX`. The prefix is taken as it is.
+    ///
+    /// # Errors
+    /// A sentence that says what is expected.
+    pub fn parse_keys(text: &str) -> Result<Self, String> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         if key::check_bucket_name(bucket).is_err() || prefix.len() > KEY_BYTES_MAX {
-            let rule = "it is a bucket, or a bucket, a slash and how its keys begin, such as `readings/site-7/`";
+            let rule = "it is a bucket, or a bucket, a slash and how its keys begin, such as `readings/site-7/`; or \
+                        `document:NAME`, or `sink:NAME`";
             return Err(format!("`{}` is no part of the data: {rule}", text.escape_debug()));
         }
         Ok(Self { bucket: bucket.to_owned(), prefix: prefix.to_owned() })
+    }
+
+    #[must_use]
+    pub fn subject(&self) -> Subject<'_> {
+        let document = self.bucket.strip_prefix(DOCUMENT).map(Subject::Document);
+        document.or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink)).unwrap_or(Subject::Bucket(&self.bucket))
+    }
+
+    /// The format level from which all machines honour it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self.subject() {
+            Subject::Bucket(_) => Level::BASE,
+            Subject::Document(_) | Subject::Sink(_) => Level::TWO,
+        }
     }
 
     /// Whether every key of a bucket that begins with `start` is in it. Of one key, `start` is the key.
@@ -64,6 +112,19 @@ impl Rights {
     pub fn new<'a>(scopes: Vec<Scope>, only: impl Iterator<Item = &'a str>) -> Result<Self, String> {
         let rights = Self { scopes, only: only.map(Area::parse).collect::<Result<_, _>>()? };
         rights.check().map(|()| rights)
+    }
+
+    /// Whether it has only the `device:` scopes.
+    #[must_use]
+    pub fn is_for_devices(&self) -> bool {
+        self.scopes.iter().all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
+    }
+
+    /// The format level that a cluster needs to store them.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let of_scopes = self.scopes.iter().map(|scope| scope.level());
+        of_scopes.chain(self.only.iter().map(Area::level)).max().unwrap_or(Level::BASE)
     }
 
     /// Checks that the areas go with the scopes, and are not too many.
@@ -154,7 +215,7 @@ impl From<Vec<Right>> for Rights {
 
 #[cfg(test)]
 mod tests {
-    use super::{Area, Rights};
+    use super::{Area, Rights, Subject};
     use crate::access::scope::Scope;
     use ringfort_base::codec;
     use ringfort_base::limits::TOKEN_AREAS_MAX;
@@ -188,6 +249,17 @@ mod tests {
         }
         assert_eq!(area("readings/").to_string(), "readings");
         for bad in ["", "/", "/site-7", "Readings", "a b/c", &format!("a/{}", "x".repeat(1025))] {
+            assert!(Area::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn an_area_names_one_whole_document_or_sink() {
+        assert_eq!(area("document:hours").subject(), Subject::Document("hours"));
+        assert_eq!(area("sink:office").subject(), Subject::Sink("office"));
+        assert_eq!(area("documents/hours").subject(), Subject::Bucket("documents"));
+        assert!(!area("document:hours").covers("hours", b"") && !area("document:hours").covers("sink:hours", b""));
+        for bad in ["document:", "document:a/b", "document:*", "sink:~site", "task:nightly"] {
             assert!(Area::parse(bad).is_err(), "{bad}");
         }
     }

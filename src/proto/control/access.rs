@@ -50,6 +50,7 @@ impl State {
             | Command::StartPresence { .. }
             | Command::RaiseFloors { .. }
             | Command::StartCacheDrops
+            | Command::StopPresence { .. }
             | Command::Document(_)
             | Command::Source(_)
             | Command::Sink(_)

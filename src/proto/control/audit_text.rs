@@ -64,6 +64,7 @@ impl Command {
                 "raises new fences and version numbers above those of the lost cluster".to_owned()
             }
             Self::StartCacheDrops => "starts the cache".to_owned(),
+            Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
             Self::Document(command) => command.in_words(),
             Self::Site(command) => command.in_words(),
@@ -116,6 +117,7 @@ impl Command {
             | Self::StartPresence { .. }
             | Self::RaiseFloors { .. }
             | Self::StartCacheDrops
+            | Self::StopPresence { .. }
             | Self::Document(_)
             | Self::Source(_)
             | Self::Sink(_)

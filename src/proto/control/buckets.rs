@@ -95,12 +95,32 @@ impl State {
         if self.buckets.contains_key(&rows) {
             return Ok(Applied::Unchanged);
         }
-        if self.buckets.keys().filter_map(|name| presence::bucket_of_rows(name)).count() >= max {
+        if self.buckets_with_presence().count() >= max {
             return Err(Reason::Full
                 .because(format!("{max} buckets have presence already, which is the most; use one of them")));
         }
         self.add_bucket(rows, Definition { kind: Kind::Siblings, ..Definition::default() });
         Ok(Applied::Made)
+    }
+
+    pub(super) fn stop_presence(&mut self, bucket: &str) -> Applied {
+        let rows = self.buckets.get(bucket).map(|known| presence::rows_bucket(known.id));
+        if rows.and_then(|rows| self.buckets.remove(&rows)).is_none() {
+            return Applied::Unchanged;
+        }
+        self.advance_without_removed_buckets();
+        Applied::Removed
+    }
+
+    pub fn buckets_with_presence(&self) -> impl Iterator<Item = BucketId> {
+        self.buckets.keys().filter_map(|name| presence::bucket_of_rows(name))
+    }
+
+    /// A transition may have waited only for them.
+    fn advance_without_removed_buckets(&mut self) {
+        let numbers = self.numbers();
+        self.layout.advance(&numbers);
+        self.settle();
     }
 
     pub(super) fn set_columns(&mut self, bucket: String, columns: Vec<String>) -> Result<Applied, Refused> {
@@ -123,10 +143,7 @@ impl State {
                 self.buckets.remove(&presence::rows_bucket(removed.id));
                 self.remove_register(removed.id);
                 self.remove_schema(removed.id);
-                // It may have been the one that a transition waited for.
-                let numbers = self.numbers();
-                self.layout.advance(&numbers);
-                self.settle();
+                self.advance_without_removed_buckets();
                 Ok(Applied::Removed)
             }
             None => Err(Refused::NotFound { what: "bucket", name }),

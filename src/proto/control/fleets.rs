@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::difference::private;
+use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Refused, State};
 use crate::access::fleet::{self, Definition, Device, Pattern};
 use crate::kv::key::check_bucket_name;
 use ringfort_base::shared::Shared;
+use ringfort_base::size;
 
 pub const FLEETS_MAX: usize = 100;
 /// In all fleets together: at most 25 MiB of the control state, and a tenth of that with usual ids.
@@ -44,6 +46,11 @@ pub enum FleetCommand {
         name: String,
         ids: Vec<String>,
     },
+    /// Needs format level 2. 0 is no limit.
+    SetVolume {
+        name: String,
+        bytes_per_hour: u64,
+    },
 }
 
 /// Why a token with a valid signature opens nothing.
@@ -57,6 +64,14 @@ pub enum Lapse {
 }
 
 impl FleetCommand {
+    pub(super) fn level(&self) -> Level {
+        match self {
+            Self::Put { definition, .. } => definition.level(),
+            Self::Remove { .. } | Self::Block { .. } | Self::Unblock { .. } => Level::ONE,
+            Self::SetVolume { .. } => Level::TWO,
+        }
+    }
+
     pub(super) fn in_words(&self) -> String {
         let devices = |ids: &[String]| match ids {
             [one] => format!("device {}", private(one)),
@@ -71,6 +86,9 @@ impl FleetCommand {
             Self::Remove { name } => format!("removes fleet `{name}`"),
             Self::Block { name, ids } => format!("blocks {} of fleet `{name}`", devices(ids)),
             Self::Unblock { name, ids } => format!("unblocks {} of fleet `{name}`", devices(ids)),
+            Self::SetVolume { name, bytes_per_hour } => {
+                format!("sets the volume of fleet `{name}`: {}", size::limit_in_words(*bytes_per_hour))
+            }
         }
     }
 }
@@ -110,6 +128,28 @@ impl State {
         }
     }
 
+    /// The bytes that one device of a fleet may write in an hour; 0 is no limit. Below level 2 nobody could raise a limit.
+    #[must_use]
+    pub fn fleet_volume(&self, name: &str) -> u64 {
+        let default = if self.level() < Level::TWO { 0 } else { fleet::VOLUME_DEFAULT };
+        self.sections.fleet_volumes.get(name).copied().unwrap_or(default)
+    }
+
+    /// The fleets of an earlier release go on without a limit, until an admin sets one.
+    pub(super) fn keep_fleets_unlimited(&mut self) {
+        self.sections.fleet_volumes.extend(self.sections.fleets.keys().map(|name| (name.clone(), 0)));
+    }
+
+    fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
+        self.fleet(&name)?;
+        fleet::check_volume(bytes_per_hour).map_err(|why| Reason::Invalid.because(why))?;
+        if self.fleet_volume(&name) == bytes_per_hour {
+            return Ok(Applied::Unchanged);
+        }
+        self.sections.fleet_volumes.insert(name, bytes_per_hour);
+        Ok(Applied::Changed)
+    }
+
     #[must_use]
     pub fn blocked_devices(&self) -> usize {
         self.sections.fleets.values().map(|fleet| fleet.blocked.len()).sum()
@@ -121,10 +161,12 @@ impl State {
             FleetCommand::Remove { name } => {
                 self.fleet(&name)?;
                 self.sections.fleets.remove(&name);
+                self.sections.fleet_volumes.remove(&name);
                 Ok(Applied::Removed)
             }
             FleetCommand::Block { name, ids } => self.block(&name, ids, true),
             FleetCommand::Unblock { name, ids } => self.block(&name, ids, false),
+            FleetCommand::SetVolume { name, bytes_per_hour } => self.set_volume(name, bytes_per_hour),
         }
     }
 

@@ -4,10 +4,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Token, User};
-use crate::access::rights::Rights;
 use crate::control::members::MemberState;
+use crate::control::schemas::SchemaCommand;
 use crate::control::{Applied, Command, Refused, State};
 use crate::kv::bucket::Kind;
+use crate::kv::index;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::id::BucketId;
 use ringfort_base::release;
@@ -66,12 +67,16 @@ impl Command {
             },
             // It has its own gate: `State::check_raise`.
             Self::RaiseLevel(_) => Level::BASE,
+            Self::Schema(SchemaCommand::PutIndex { index, .. }) if index.of_type == index::Type::NumberWithComma => {
+                Level::TWO
+            }
             Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
-            Self::Fleet(_) | Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
-            Self::RaiseFloors { .. } | Self::StartCacheDrops => Level::TWO,
+            Self::Fleet(command) => command.level(),
+            Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
+            Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } => Level::TWO,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
-            Self::AddToken(Token { rights: Rights { scopes, .. }, .. })
-            | Self::PutUser { user: User { scopes, .. }, .. }
+            Self::AddToken(Token { rights, .. }) => rights.level(),
+            Self::PutUser { user: User { scopes, .. }, .. }
             | Self::AddFirstUser { user: User { scopes, .. }, .. }
             | Self::SetScopes { scopes, .. } => scopes.iter().map(|scope| scope.level()).max().unwrap_or(Level::BASE),
             Self::Begin(_)
@@ -137,6 +142,7 @@ impl State {
         if is_new_to_level_two {
             self.sections.first_bucket_of_level_two = Some(BucketId(self.next_bucket));
             self.let_all_refused_states_follow();
+            self.keep_fleets_unlimited();
         }
         Ok(Applied::Changed)
     }

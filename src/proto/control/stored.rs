@@ -7,6 +7,7 @@
 //! Unused parts at the end are left out, so an older release reads the state until one of them is used. Every new part
 //! is a section. Bytes that do not decode, and an unknown tag, are errors.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
@@ -46,6 +47,7 @@ const RESTORED: u32 = 12;
 const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
 /// It holds [`Site::without_ttl`], for which the stored form of the site has no room.
 const WITHOUT_TTL: u32 = 14;
+const FLEET_VOLUMES: u32 = 15;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -65,6 +67,8 @@ pub struct Sections {
     pub restored_ms: u64,
     /// The buckets from this one on were created at level 2.
     pub first_bucket_of_level_two: Option<BucketId>,
+    /// See [`State::fleet_volume`].
+    pub fleet_volumes: Shared<BTreeMap<String, u64>>,
 }
 
 impl Sections {
@@ -83,6 +87,7 @@ impl Sections {
             fleets,
             restored_ms,
             first_bucket_of_level_two,
+            fleet_volumes,
         } = self;
         let all = [
             format.as_ref().map(|format| (FORMAT, postcard::to_stdvec(format))),
@@ -99,6 +104,7 @@ impl Sections {
             (*restored_ms > 0).then(|| (RESTORED, postcard::to_stdvec(restored_ms))),
             first_bucket_of_level_two.map(|first| (FIRST_BUCKET_OF_LEVEL_TWO, postcard::to_stdvec(&first))),
             (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
+            (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -121,6 +127,7 @@ impl Sections {
                 RESTORED => sections.restored_ms = whole(bytes)?,
                 FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(whole(bytes)?),
                 WITHOUT_TTL => sections.site.without_ttl = whole(bytes)?,
+                FLEET_VOLUMES => sections.fleet_volumes = whole(bytes)?,
                 _ => return None,
             }
         }

@@ -76,7 +76,7 @@ impl Table {
         }
         match rule.to.strip_prefix("bucket:") {
             Some(area) => {
-                Area::parse(area).map(drop).map_err(|_not_one| "`to` names no bucket; write bucket:stations")?
+                Area::parse_keys(area).map(drop).map_err(|_not_one| "`to` names no bucket; write bucket:stations")?
             }
             None => check_url(&rule.to)?,
         }
@@ -106,6 +106,25 @@ impl Table {
     }
 }
 
+/// The byte that an escape such as `%2F` at this place stands for.
+fn escaped(path: &[u8], at: usize) -> Option<u8> {
+    let [b'%', high, low] = *path.get(at..)?.first_chunk()? else { return None };
+    u8::try_from(char::from(high).to_digit(16)? * 16 + char::from(low).to_digit(16)?).ok()
+}
+
+/// A path as rules match it. A `%` that begins no escape stays.
+#[must_use]
+pub fn decoded(sent: &str) -> Vec<u8> {
+    let mut path = Vec::with_capacity(sent.len());
+    let mut at = 0;
+    while let Some(byte) = sent.as_bytes().get(at) {
+        let escape = escaped(sent.as_bytes(), at);
+        path.push(escape.unwrap_or(*byte));
+        at += if escape.is_some() { 3 } else { 1 };
+    }
+    path
+}
+
 impl Rule {
     fn start(&self) -> &str {
         self.path.strip_suffix('*').unwrap_or(&self.path)
@@ -117,9 +136,10 @@ impl Rule {
         self.to.strip_prefix("bucket:")?.split('/').next()
     }
 
-    /// Where a decoded path of this rule leads. None for a path that would climb out of the rule's URL.
+    /// Where a path of this rule leads, given as it was sent. None for a path that would climb out of the rule's URL.
     #[must_use]
-    pub fn target(&self, path: &[u8]) -> Option<Target> {
+    pub fn target(&self, sent: &str) -> Option<Target> {
+        let path = &decoded(sent);
         if let Some(area) = self.to.strip_prefix("bucket:") {
             let (bucket, prefix) = area.split_once('/').unwrap_or((area, ""));
             let rest = path.get(self.start().rfind('/')? + 1..)?;
@@ -129,8 +149,10 @@ impl Rule {
             return None;
         }
         let mut url = self.to.trim_end_matches('/').to_owned();
-        for byte in path {
-            if byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(byte) {
+        // A server may tell `%2F` from `/`, so escapes stay as they are.
+        for (at, byte) in sent.as_bytes().iter().enumerate() {
+            let is_escape = *byte == b'%' && escaped(sent.as_bytes(), at).is_some();
+            if is_escape || byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,;=:@".contains(byte) {
                 url.push(char::from(*byte));
             } else {
                 url.push_str(&format!("%{byte:02X}"));
@@ -222,14 +244,16 @@ mod tests {
 
     #[test]
     fn a_path_changes_neither_the_host_nor_the_base_of_its_target() {
-        let target = |to: &str, path: &[u8]| Rule { path: "/s/E*".to_owned(), to: to.to_owned() }.target(path);
+        let target = |to: &str, path: &str| Rule { path: "/s/E*".to_owned(), to: to.to_owned() }.target(path);
         let url = |text: &str| Some(Target::Redirect(text.to_owned()));
-        assert_eq!(target("https://h/api/", b"/s/E ?#%\\\r\xff"), url("https://h/api/s/E%20%3F%23%25%5C%0D%FF"));
-        assert_eq!(target("https://h", b"/s/E@other"), url("https://h/s/E@other"));
-        assert_eq!(target("https://h/api", b"/s/E/../../../admin"), None);
+        assert_eq!(target("https://h/api/", "/s/E ?#%\\\r%FF"), url("https://h/api/s/E%20%3F%23%25%5C%0D%FF"));
+        assert_eq!(target("https://h", "/s/E%2Fa%3B;b/c"), url("https://h/s/E%2Fa%3B;b/c"));
+        assert_eq!(target("https://h/api", "/s/E%2F%2e%2e%2Fadmin"), None);
+        assert_eq!(target("https://h", "/s/E@other"), url("https://h/s/E@other"));
+        assert_eq!(target("https://h/api", "/s/E/../../../admin"), None);
         let value = |key: &[u8]| Some(Target::Value { bucket: "b".to_owned(), key: key.to_vec() });
         assert_eq!(
-            [target("bucket:b", b"/s/EDDF"), target("bucket:b/eu/", b"/s/ED/..")],
+            [target("bucket:b", "/s/EDDF"), target("bucket:b/eu/", "/s/ED/..")],
             [value(b"EDDF"), value(b"eu/ED/..")]
         );
     }

@@ -1,6 +1,7 @@
 //! The ids of one bucket that renew at this node, and whether the row of each is known to be stored.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 
 use super::Row;
 
@@ -18,6 +19,8 @@ enum Known {
 struct Entry {
     until_ms: u64,
     known: Known,
+    /// The device or token whose share it counts in.
+    holder: Option<NonZeroU64>,
 }
 
 /// All times are of the steady clock.
@@ -26,6 +29,8 @@ pub struct Table {
     entries: BTreeMap<Box<str>, Entry>,
     /// No entry ends earlier, so most ticks need not look.
     first_end_ms: u64,
+    /// The number of entries of each holder.
+    held: BTreeMap<NonZeroU64, u32>,
 }
 
 impl Table {
@@ -44,11 +49,24 @@ impl Table {
         let until_ms = now_ms + row.ttl_ms;
         self.first_end_ms = self.first_end_ms.min(until_ms);
         let Some(entry) = self.entries.get_mut(id) else {
-            self.entries.insert(id.into(), Entry { until_ms, known: Known::Doubted });
+            self.entries.insert(id.into(), Entry { until_ms, known: Known::Doubted, holder: None });
             return false;
         };
         entry.until_ms = until_ms;
         entry.known == Known::Stored(row.digest())
+    }
+
+    /// Counts an id for the first holder that renews it.
+    pub fn assign(&mut self, id: &str, holder: NonZeroU64) {
+        if let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.holder.is_none()) {
+            entry.holder = Some(holder);
+            *self.held.entry(holder).or_default() += 1;
+        }
+    }
+
+    #[must_use]
+    pub fn held_by(&self, holder: NonZeroU64) -> u32 {
+        self.held.get(&holder).copied().unwrap_or(0)
     }
 
     /// Call it before each read or write of this node's row.
@@ -68,7 +86,16 @@ impl Table {
         self.set(id, Known::Doubted);
     }
 
-    /// The same for all ids.
+    /// The id has departed. Its entry ends now, so that it takes no room for the rest of its TTL.
+    pub fn signed_off(&mut self, id: &str, now_ms: u64) {
+        if let Some(entry) = self.entries.get_mut(id) {
+            entry.known = Known::Doubted;
+            entry.until_ms = now_ms;
+            self.first_end_ms = self.first_end_ms.min(now_ms);
+        }
+    }
+
+    /// Another node may have removed any of this node's rows.
     pub fn doubt_all(&mut self) {
         self.entries.values_mut().for_each(|entry| entry.known = Known::Doubted);
     }
@@ -105,8 +132,11 @@ impl Table {
 
     /// The row is removed. An id that has renewed meanwhile stays, and writes its row again.
     pub fn released(&mut self, id: &str, now_ms: u64) {
-        if self.is_due(id, now_ms) {
-            self.entries.remove(id);
+        if self.is_due(id, now_ms)
+            && let Some(holder) = self.entries.remove(id).and_then(|entry| entry.holder)
+            && let Some(count @ 2..) = self.held.remove(&holder)
+        {
+            self.held.insert(holder, count - 1);
         }
     }
 }

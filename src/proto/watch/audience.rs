@@ -10,6 +10,9 @@ const KEPT_MS: u64 = 60_000;
 /// A prefix stays this long after its last client, so that a client can reconnect without a reset.
 pub const LINGER_MS: u64 = 15_000;
 
+/// Prefixes that stay without a client, about 20 MiB at most. A client of any further one gets a reset when it returns.
+const LINGERING_MAX: usize = 16_384;
+
 /// What a client gets next. Each comes with the number to go on from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<E> {
@@ -44,19 +47,23 @@ pub struct Audience<E, S> {
     bytes: usize,
     /// By their lengths, so that a key is looked up once for each length.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, Prefix<S>>>,
+    /// Those without a client.
+    lingering: usize,
 }
 
 impl<E, S> Default for Audience<E, S> {
     fn default() -> Self {
-        Self { last: 0, has_begun: false, events: BTreeMap::new(), bytes: 0, prefixes: BTreeMap::new() }
+        Self { last: 0, has_begun: false, events: BTreeMap::new(), bytes: 0, prefixes: BTreeMap::new(), lingering: 0 }
     }
 }
 
 impl<E: Clone, S: Default> Audience<E, S> {
     /// Adds a client, and returns its signal.
     pub fn join(&mut self, prefix: &[u8]) -> &S {
+        let same_length = self.prefixes.entry(prefix.len()).or_default();
+        self.lingering -= usize::from(same_length.get(prefix).is_some_and(|entry| entry.clients == 0));
         let last = &mut self.last;
-        let entry = self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_insert_with(|| {
+        let entry = same_length.entry(prefix.to_vec()).or_insert_with(|| {
             *last += 1;
             Prefix { clients: 0, left_ms: 0, complete_from: *last, numbers: VecDeque::new(), signal: S::default() }
         });
@@ -65,8 +72,14 @@ impl<E: Clone, S: Default> Audience<E, S> {
     }
 
     pub fn leave(&mut self, prefix: &[u8], now_ms: u64) {
-        if let Some(entry) = self.prefixes.get_mut(&prefix.len()).and_then(|same| same.get_mut(prefix)) {
-            (entry.clients, entry.left_ms) = (entry.clients.saturating_sub(1), now_ms);
+        let Some(same_length) = self.prefixes.get_mut(&prefix.len()) else { return };
+        let Some(entry) = same_length.get_mut(prefix).filter(|entry| entry.clients > 0) else { return };
+        entry.clients -= 1;
+        entry.left_ms = now_ms;
+        if entry.clients == 0 && self.lingering >= LINGERING_MAX {
+            same_length.remove(prefix);
+        } else if entry.clients == 0 {
+            self.lingering += 1;
         }
     }
 
@@ -129,7 +142,9 @@ impl<E: Clone, S: Default> Audience<E, S> {
     pub fn tick(&mut self, now_ms: u64) {
         self.trim(now_ms);
         self.prefixes.retain(|_, same| {
+            let before = same.len();
             same.retain(|_, entry| entry.clients > 0 || now_ms < entry.left_ms + LINGER_MS);
+            self.lingering -= before - same.len();
             !same.is_empty()
         });
     }
@@ -173,5 +188,17 @@ mod tests {
         audience.tick(LINGER_MS);
         audience.join(b"quiet/");
         assert_eq!(audience.next(b"quiet/", Some(seen)), Some(Next::Reset(seen + 1)));
+    }
+
+    #[test]
+    fn prefixes_without_clients_have_a_bound() {
+        let mut audience = super::Audience::<(), ()>::default();
+        for number in 0..=super::LINGERING_MAX {
+            audience.join(&number.to_be_bytes());
+            audience.leave(&number.to_be_bytes(), 0);
+        }
+        assert!(audience.wants(&0_usize.to_be_bytes()) && !audience.wants(&super::LINGERING_MAX.to_be_bytes()));
+        audience.tick(super::LINGER_MS);
+        assert_eq!(audience.lingering, 0);
     }
 }

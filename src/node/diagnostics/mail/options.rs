@@ -70,6 +70,8 @@ impl MailOptions {
     pub(crate) fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
         // The owner's password goes only to the owner's relay: an admin must not get it by naming another one.
         let file = config.named("mail_password_file").filter(|_| !config.is_of_cluster(MAIL_SERVER));
+        // Nor by naming an authority that lets another server pass for that relay.
+        let authorities = config.named("mail_ca").filter(|_| file.is_none() || !config.is_of_cluster("mail_ca"));
         let password =
             file.map(|file| Password::File(file.into())).or_else(|| shared_password.cloned().map(Password::OfCluster));
         // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
@@ -80,7 +82,7 @@ impl MailOptions {
             password,
             from: config.named("mail_from").unwrap_or_else(|| format!("ringfort@{name}")),
             to: config.list("mail_to"),
-            authorities: config.named("mail_ca"),
+            authorities,
             is_weekly: config.named("mail_weekly").is_some_and(|value| value == "true"),
             host: full_name.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
         })

@@ -1,5 +1,7 @@
 //! When the level may rise, whom it keeps out, and its stored bytes.
 
+use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
+use crate::control::fleets::FleetCommand;
 use crate::control::format::{Format, Level};
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change};
@@ -114,6 +116,35 @@ fn level_two_has_these_bytes() {
     assert_eq!(commands.join("\n"), of_commands);
     assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn volumes_and_the_end_of_presence_have_these_bytes() {
+    let mut state = State::default();
+    state.sections.fleet_volumes.insert("m".to_owned(), 300);
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let volume = Command::Fleet(FleetCommand::SetVolume { name: "m".to_owned(), bytes_per_hour: 300 });
+    let commands = [volume, Command::StopPresence { bucket: "b".to_owned() }].map(|it| codec::hex(&it.to_bytes()));
+    let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex").trim().rsplit_once('\n').unwrap();
+    assert_eq!(commands.join("\n"), of_commands);
+    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
+    let mut state = begun();
+    let create = |state: &mut State, name: &str| {
+        let definition =
+            Definition { keys: Vec::new(), read: vec![Pattern::parse("a").unwrap()], write: Vec::new(), rate: 1 };
+        state.apply(Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })).unwrap();
+    };
+    raise(&mut state).unwrap();
+    create(&mut state, "old");
+    assert_eq!(state.fleet_volume("old"), 0);
+    state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
+    create(&mut state, "new");
+    assert_eq!([state.fleet_volume("old"), state.fleet_volume("new")], [0, VOLUME_DEFAULT]);
 }
 
 #[test]

@@ -1,0 +1,45 @@
+//! Sizes as people type them.
+
+const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+const NO_LIMIT: &str = "none";
+
+/// Parses `64MiB`, `1GiB`, `512KiB`.
+///
+/// # Errors
+/// A sentence that says what is expected.
+pub fn parse(text: &str) -> Result<u64, String> {
+    let form = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (number, unit) = text.split_at(digits);
+    let (_, factor) = UNITS.into_iter().find(|(name, _)| *name == unit.trim()).ok_or_else(form)?;
+    let number: u64 = number.parse().map_err(|_invalid| form())?;
+    number.checked_mul(factor).ok_or_else(form)
+}
+
+/// The same, or `none` for 0.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_limit(text: &str) -> Result<u64, String> {
+    if [NO_LIMIT, "0"].contains(&text) { Ok(0) } else { parse(text).map_err(|why| format!("{why}, or {NO_LIMIT}")) }
+}
+
+/// As [`parse_limit`] reads it, rounded up to whole KiB.
+#[must_use]
+pub fn limit_in_words(bytes: u64) -> String {
+    let (name, unit) = UNITS.into_iter().find(|(_, unit)| bytes.is_multiple_of(*unit)).unwrap_or(("KiB", 1 << 10));
+    if bytes == 0 { NO_LIMIT.to_owned() } else { format!("{}{name}", bytes.div_ceil(unit)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{limit_in_words, parse_limit};
+
+    #[test]
+    fn a_limit_is_read_as_it_is_written() {
+        for text in ["none", "1536KiB", "64MiB", "2GiB"] {
+            assert_eq!(limit_in_words(parse_limit(text).unwrap()), text);
+        }
+        assert!(parse_limit("64").is_err() && parse_limit("64MB").is_err());
+    }
+}

@@ -1,0 +1,34 @@
+//! Binds each hidden secret to the relay, proxy and authority that it was set with. Otherwise an admin could read it by
+//! naming one of their own. The owner of a machine can read its disk anyway.
+
+use ringfort_base::redact;
+use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
+
+const ADDRESSES: [&str; 2] = ["update_url", "support_url"];
+pub(super) const WAYS: [&str; 2] = ["update_proxy", "update_ca"];
+
+/// Whether whoever controls this setting could read a password or a signature in the address.
+pub(super) fn reveals(way: &str, address: &str) -> bool {
+    // A proxy sees nothing inside TLS, unless it also has an authority.
+    redact::addresses(address) != address && (way == "update_ca") == address.starts_with("https://")
+}
+
+fn is_new(settings: &Settings, changes: &Changes, key: &str) -> bool {
+    changes.get(key).and_then(Option::as_ref).is_some_and(|new| settings.get(key) != Some(new))
+}
+
+/// A setting that an admin changes, and the stored address whose secret it would reveal.
+pub(super) fn revealed(settings: &Settings, changes: &Changes) -> Option<(&'static str, &'static str)> {
+    WAYS.into_iter().filter(|way| is_new(settings, changes, way)).find_map(|way| {
+        let mut kept = ADDRESSES.into_iter().filter(|key| !changes.contains_key(*key));
+        kept.find(|key| settings.get(*key).is_some_and(|address| reveals(way, address.reveal()))).map(|key| (way, key))
+    })
+}
+
+/// Whether the mail password must go with these changes. The relay that it was set for may stand in a machine's file.
+#[must_use]
+pub fn drops_password(settings: &Settings, changes: &Changes, is_owner: bool) -> bool {
+    let moves = !is_owner && [MAIL_SERVER, "mail_ca"].into_iter().any(|key| is_new(settings, changes, key));
+    let is_kept = settings.contains_key(MAIL_PASSWORD) && !changes.contains_key(MAIL_PASSWORD);
+    moves && is_kept || settings::drops_password(settings, changes)
+}
