@@ -11,7 +11,7 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_node::access::Caller;
-use ringfort_node::indexes::IndexView;
+use ringfort_node::indexes::{Defined, IndexView};
 use ringfort_proto::access::scope::Need;
 use serde_json::{Value, json};
 
@@ -68,8 +68,9 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
     let ((bucket, name), definition) = (names(&uri)?, body::document(&node, &headers, body).await?);
-    let is_new = node.indexes().put(&caller, &bucket, &name, definition).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.indexes().view(&bucket, &name).await?)))
+    let Defined { is_new, warnings } = node.indexes().put(&caller, &bucket, &name, definition).await?;
+    let index = IndexView { warnings, ..node.indexes().view(&bucket, &name).await? };
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(index)))
 }
 
 async fn remove(
@@ -91,8 +92,8 @@ fn describe_read(schema: &'static str) -> Described {
 }
 
 const SCHEMAS: &str = r#"
-Index = { name: text, field: text, type: "text" | "number", state: "ready" | "building", percent: count,
-    machines: [{ name: text, percent: count | null, error: text | null }] }
-IndexDefinition = { field: text, type?: "text" | "number" }
+Index = { name: text, field: text, type: "text" | "number" | "number_with_comma", state: "ready" | "building", percent: count,
+    machines: [{ name: text, percent: count | null, error: text | null }], warnings?: [text] }
+IndexDefinition = { field: text, type?: "text" | "number" | "number_with_comma" }
 Indexes = { indexes: [Index; ..8] }
 "#;

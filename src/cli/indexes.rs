@@ -7,6 +7,7 @@ use hyper::Method;
 use ringfort_base::exit::Exit;
 use ringfort_proto::control::schemas;
 use ringfort_proto::diagnostics::logline::text::one_line;
+use ringfort_proto::kv::index::Type;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
@@ -25,6 +26,9 @@ pub enum IndexCommand {
         /// Compare as numbers, also those that are stored as text
         #[arg(long)]
         number: bool,
+        /// Compare as numbers whose comma is always the decimal mark, also in 1,250
+        #[arg(long)]
+        decimal_comma: bool,
         /// The name for queries; by default that of the field
         #[arg(long)]
         name: Option<String>,
@@ -72,10 +76,16 @@ fn error_of(index: &Value) -> Option<String> {
 /// Of the node or the way to it; a machine cannot build the index.
 pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
     match command {
-        IndexCommand::Create { bucket, field, number, name, no_wait } => {
+        IndexCommand::Create { bucket, field, number, decimal_comma, name, no_wait } => {
             let path = path(bucket, Some(&name.clone().unwrap_or_else(|| schemas::name_for(field))));
-            let definition = json!({ "field": field, "type": if *number { "number" } else { "text" } });
-            let (mut index, mut told) = (client.tell(Method::PUT, &path, &definition).await?, 0);
+            let of_type = match (decimal_comma, number) {
+                (true, _) => Type::NumberWithComma,
+                (false, true) => Type::Number,
+                (false, false) => Type::Text,
+            };
+            let mut index = client.tell(Method::PUT, &path, &json!({ "field": field, "type": of_type })).await?;
+            output::warnings(&index);
+            let mut told = 0;
             while !no_wait && text(&index, "state") != "ready" {
                 if let Some(error) = error_of(&index) {
                     return Err(Failure::new(

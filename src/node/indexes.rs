@@ -2,6 +2,7 @@
 //! [`query`] finds keys, and `proto::kv::index` explains how.
 
 pub mod query;
+mod trial;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::alarm::{Finding, Subject};
 use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, Search};
-use ringfort_proto::kv::rows::Partitions;
+use ringfort_proto::kv::rows::{Partitions, Way};
 use ringfort_proto::message::{Request, Response, Why};
 use ringfort_store::partition::open::DiskStore;
 use serde::Serialize;
@@ -30,7 +31,11 @@ use crate::error::NodeError;
 use crate::kv::Keys;
 use crate::kv::admission::Permits;
 use crate::kv::list::here::has_moved;
+use crate::kv::list::{Bounds, Range};
 use crate::worker;
+
+/// Values that a new index is tried on.
+const TRIAL_VALUES: usize = 200;
 
 /// The partitions that a machine has built of each index, and why it cannot go on.
 type Progress = (Vec<Partitions>, Option<String>);
@@ -55,6 +60,9 @@ pub struct IndexView {
     /// Of the slowest machine that answers.
     pub percent: usize,
     pub machines: Vec<MachineView>,
+    /// Only in the answer to its definition.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -63,6 +71,14 @@ pub struct MachineView {
     /// None: it does not answer.
     pub percent: Option<usize>,
     pub error: Option<String>,
+}
+
+/// An index was created or replaced.
+#[derive(Debug, Clone)]
+pub struct Defined {
+    pub is_new: bool,
+    /// What it leaves out of the bucket's first values.
+    pub warnings: Vec<String>,
 }
 
 impl Indexes {
@@ -90,14 +106,32 @@ impl Indexes {
         }
     }
 
-    /// Creates or replaces an index. Returns whether it is new. The machines build it afterwards.
+    /// Creates or replaces an index. The machines build it afterwards.
     ///
     /// # Errors
     /// [`NodeError`].
-    pub async fn put(&self, caller: &Caller, bucket: &str, name: &str, index: Definition) -> Result<bool, NodeError> {
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        bucket: &str,
+        name: &str,
+        index: Definition,
+    ) -> Result<Defined, NodeError> {
         self.control.view_with(bucket).await?;
+        let values = self.first_values(bucket).await;
+        let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
+        let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
+        warnings.extend(values.err().map(|error| format!("the index was not tried on the bucket's values: {error}")));
         let command = SchemaCommand::PutIndex { bucket: bucket.to_owned(), name: name.to_owned(), index };
-        Ok(self.control.order(caller, Command::Schema(command)).await? == Applied::Made)
+        let is_new = self.control.order(caller, Command::Schema(command)).await? == Applied::Made;
+        Ok(Defined { is_new, warnings })
+    }
+
+    async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
+        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        let found = self.keys.list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true).await?;
+        let siblings = found.rows.iter().filter_map(|(_, object)| object.as_ref()).flat_map(|object| &object.siblings);
+        Ok(siblings.filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec())).collect())
     }
 
     /// # Errors
@@ -150,7 +184,14 @@ impl Indexes {
             let machines: Vec<_> = members.iter().zip(&answers).map(machine).collect();
             let percent = machines.iter().filter_map(|machine| machine.percent).min().unwrap_or(0);
             let state = if percent == 100 { "ready" } else { "building" };
-            IndexView { name: name.clone(), definition: definition.clone(), state, percent, machines }
+            IndexView {
+                name: name.clone(),
+                definition: definition.clone(),
+                state,
+                percent,
+                machines,
+                warnings: Vec::new(),
+            }
         };
         Ok(definitions.iter().enumerate().map(view).collect())
     }

@@ -233,3 +233,29 @@ async fn the_examples_of_the_manual_run() {
     let expected = ["m7/10:30\t22\nm7/10:15\t21\n", "EDDF\nEDDM\n", "LSZH\nEDDM\n", r#""key":"EDDF""#, "ready"];
     assert!(expected.iter().all(|text| out.contains(text)), "{out}");
 }
+
+#[tokio::test]
+async fn an_index_follows_a_dotted_path_reads_decimal_commas_and_says_what_it_leaves_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = crate::support::Node::start(&dir.path().join("data")).await;
+    let run = |words: &str| crate::settings::run(&node, &words.split(' ').collect::<Vec<_>>());
+    assert_eq!(run("bucket create parts").code, 0);
+    assert!(run("index create parts device.model").err.contains("write `/device/model`"));
+    for (key, kg) in [("a", "12,5"), ("b", "1,250"), ("c", "1.000,5")] {
+        assert_eq!(run(&format!(r#"kv put parts {key} {{"kg":"{kg}","device":{{"model":"K2"}}}}"#)).code, 0);
+    }
+    let stored = crate::support::call(&node.owner(), "GET", "/v1/kv/parts/a", &[], "").await;
+    assert_eq!(stored.header("content-type"), Some("application/json"));
+    assert!(!run("index create parts device.model").err.contains("warning"));
+    assert_eq!(run("kv find parts device.model K2").out, "a\nb\nc\n");
+    assert!(run("index create parts weight").err.contains("none of the first 3 values has the field `weight`"));
+
+    let unclear = run("index create parts kg --number").err;
+    assert!(
+        unclear.contains("1 of the first 3 values, such as `1,250`") && unclear.contains("--decimal-comma"),
+        "{unclear}"
+    );
+    assert_eq!(run("kv find parts kg --from 12.5").out, "a\nc\n");
+    assert!(!run("index create parts kg --decimal-comma").err.contains("warning"));
+    assert_eq!(run("kv find parts kg --from 1.25 --before 1000,5").out, "b\na\n");
+}

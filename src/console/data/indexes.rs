@@ -6,7 +6,7 @@ use axum::http::Uri;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_node::error::NodeError;
-use ringfort_node::indexes::IndexView;
+use ringfort_node::indexes::{Defined, IndexView};
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
 
@@ -30,6 +30,7 @@ struct Indexes {
     /// What was typed, and why it was refused.
     form: Form,
     wrong: Option<String>,
+    warnings: Vec<String>,
     done: &'static str,
 }
 
@@ -43,6 +44,7 @@ impl Indexes {
             bucket,
             form: Form::default(),
             wrong: None,
+            warnings: Vec::new(),
             done: "",
         })
     }
@@ -68,11 +70,17 @@ async fn read(node: &Node, request: Request) -> Result<(String, Form), Problem> 
 
 pub async fn create(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (bucket, form) = read(&node, request).await?;
-    let of_type = if form.text("type") == "number" { Type::Number } else { Type::Text };
+    let numbers = [Type::Number, Type::NumberWithComma];
+    let of_type = numbers.into_iter().find(|it| it.name() == form.text("type")).unwrap_or(Type::Text);
     let field = form.text("field").trim().to_owned();
     let name = Some(form.text("name").trim().to_owned()).filter(|name| !name.is_empty());
     let name = name.unwrap_or_else(|| schemas::name_for(&field));
     match node.indexes().put(&visit.caller, &bucket, &name, Definition { field, of_type }).await {
+        Ok(Defined { warnings, .. }) if !warnings.is_empty() => {
+            let done = "The index is created.";
+            let warnings = warnings.iter().map(|warning| show::sentence(warning)).collect();
+            page::render(&Indexes { form, warnings, done, ..Indexes::of(&node, &visit, bucket).await? })
+        }
         Ok(_) => Ok(page::see_other(&format!("{}/indexes?done=made", data::bucket_url(&bucket)))),
         Err(error) => {
             let problem = Problem::from(error);
