@@ -104,7 +104,7 @@ class Node:
         return re.search(r"--join (\S+)", self.command("invite"))[1]
 
     def send(self, method, path, body=None, headers=()):
-        headers = dict(headers, **({"Authorization": f"Bearer {self.token}"} if self.token else {}))
+        headers = {**({"Authorization": f"Bearer {self.token}"} if self.token else {}), **dict(headers)}
         if isinstance(body, dict):
             body, headers = json.dumps(body), {"Content-Type": "application/json", **headers}
         with contextlib.closing(http.client.HTTPConnection(HOST, self.port, timeout=PATIENCE)) as connection:

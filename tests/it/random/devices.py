@@ -1,0 +1,35 @@
+"""A device of a fleet reads one document and no other. Its rights and its fleet's volume outlive kills and restores."""
+import os
+
+from nodes import eventually, require
+from world import AFTER_RESTORE, step
+
+DOCUMENTS = "tariff", "limits"
+
+
+def check(site, fleet):
+    device = {"Authorization": f"Bearer {fleet['token']}"}
+    for node in site.up():
+        volume = node.get("/v1/fleets/meters")["volume"]
+        require(volume == fleet["volume"], f"the fleet has the volume {volume} at {node.name}, not {fleet['volume']}")
+        for name in DOCUMENTS:
+            node.ask("GET", f"/v1/documents/{name}", None, device, (200, 404) if name == fleet["document"] else (403,))
+
+
+@step(1, lambda world: world.sites)
+def define_fleet(world, site):
+    node, fleet = world.via(site), site.notes["fleet"]
+    if not os.path.exists(f"{node.data}/private.pem"):
+        node.command("fleet", "keygen")
+    fleet["document"], fleet["volume"] = world.random.choice(DOCUMENTS), world.random.choice([0, 1 << 20, 1 << 30])
+    with open(f"{node.data}/public.pem") as key:
+        definition = {"keys": [key.read()], "read": [f"document:{fleet['document']}"], "volume": fleet["volume"]}
+    node.ask("PUT", "/v1/fleets/meters", definition)
+    fleet["token"] = node.command("fleet", "token", "meters", "m1").strip()
+    eventually(lambda: check(site, fleet))
+
+
+@AFTER_RESTORE.append
+def fleet_is_back(world, restored, site, saved):
+    if saved["fleet"]:
+        check(restored, saved["fleet"])
