@@ -2,7 +2,7 @@
 import os
 
 from nodes import eventually, require
-from world import AFTER_RESTORE, step
+from world import AFTER_RESTORE
 
 DOCUMENTS = "tariff", "limits"
 
@@ -16,12 +16,11 @@ def check(site, fleet):
             node.ask("GET", f"/v1/documents/{name}", None, device, (200, 404) if name == fleet["document"] else (403,))
 
 
-@step(1, lambda world: world.sites)
-def define_fleet(world, site):
-    node, fleet = world.via(site), site.notes["fleet"]
+def let_fleet_read(site, document, version):
+    node, fleet = site.up()[0], site.notes["fleet"]
     if not os.path.exists(f"{node.data}/private.pem"):
         node.command("fleet", "keygen")
-    fleet["document"], fleet["volume"] = world.random.choice(DOCUMENTS), world.random.choice([0, 1 << 20, 1 << 30])
+    fleet["document"], fleet["volume"] = document, (0, 1 << 20, 1 << 30)[version % 3]
     with open(f"{node.data}/public.pem") as key:
         definition = {"keys": [key.read()], "read": [f"document:{fleet['document']}"], "volume": fleet["volume"]}
     node.ask("PUT", "/v1/fleets/meters", definition)

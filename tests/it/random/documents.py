@@ -1,4 +1,5 @@
 """Documents get versions and are removed. The ETag is the version, so it must rise for ever."""
+from devices import DOCUMENTS, let_fleet_read
 from nodes import eventually, parse, require
 from world import AFTER_RESTORE, TRAITS, step
 
@@ -23,7 +24,7 @@ def add_version(world, site, name, earlier):
 
 @step(3, lambda world: world.sites)
 def change_document(world, site):
-    name, documents = world.random.choice(["tariff", "limits"]), site.notes["documents"]
+    name, documents = world.random.choice(DOCUMENTS), site.notes["documents"]
     version, body = documents.get(name, (0, None))
     if body and world.random.random() < 0.3:
         world.via(site).ask("DELETE", f"/v1/documents/{name}", if_done=(404,))
@@ -31,6 +32,7 @@ def change_document(world, site):
     else:
         documents[name] = add_version(world, site, name, version)
     eventually(lambda: check(site, name, *documents[name]))
+    let_fleet_read(site, name, documents[name][0])
 
 
 @AFTER_RESTORE.append

@@ -97,7 +97,16 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
     for path in READS {
         let reply = ask(client, "GET", path, Value::Null).await;
         assert!(reply.status <= 300, "{path}: {reply:?}");
-        all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), reply.text().to_owned()));
+        let mut text = reply.text().to_owned();
+        if path.starts_with("fleets/") {
+            // Release 0.4.0 adds two fields, and gives an older fleet no volume.
+            let mut fleet = reply.json();
+            let fields = fleet.as_object_mut().unwrap();
+            assert!(fields.remove("volume").is_none_or(|volume| volume == 0), "{reply:?}");
+            fields.remove("warnings");
+            text = fleet.to_string();
+        }
+        all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
     }
     all
 }
