@@ -225,7 +225,7 @@ async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
         ("POST", "sinks/queue/next?lease=2h", Value::Null, 422, "1h"),
         ("POST", "sinks/queue/next?wait=6m", Value::Null, 422, "5m"),
         ("POST", "sinks/queue/done", json!({ "batch": "nonsense" }), 422, "batch"),
-        ("GET", "sinks/queue/balance?from=yesterday", Value::Null, 422, "2026-12-01T14"),
+        ("GET", "sinks/queue/balance?from=yesterday", Value::Null, 422, "2026-12-20 14:05"),
         ("GET", "sinks/queue/ids", Value::Null, 400, "hour"),
         ("GET", "sinks/queue/ids?hour=noon", Value::Null, 422, "hour"),
         ("POST", "sinks/queue/resend", json!({}), 422, "either"),
