@@ -147,13 +147,22 @@ async fn import(node: &Single, token: &str, keys: usize, bytes: usize) {
     assert_eq!(import.status, 200, "{import:?}");
 }
 
-/// How it is with a key's partition, and on how many of these nodes' disks the key is.
+/// The phase of a key's partition, and how many of these nodes have the key on their disks.
 async fn holders(at: &Single, key: usize, names: &[&str]) -> (String, usize) {
     let path = format!("/v1/where/t/k{key}");
-    let found = at.node.owner().ask(Method::GET, &path).await.map_err(|f| f.message).unwrap();
-    let owners = found["owners"].as_array().unwrap();
-    let holds = |one: &&Value| names.contains(&one["name"].as_str().unwrap()) && one["holds"]["values"] == 1;
-    (found["phase"].as_str().unwrap().to_owned(), owners.iter().filter(holds).count())
+    // While the layout changes, an owner may refuse a question about the version before. That is not "holds nothing".
+    eventually(&format!("an answer of each owner of k{key}"), async || {
+        let found = at.node.owner().ask(Method::GET, &path).await.map_err(|f| f.message).unwrap();
+        let owners = found["owners"].as_array().unwrap();
+        let named: Vec<_> = owners.iter().filter(|one| names.contains(&one["name"].as_str().unwrap())).collect();
+        if let Some(silent) = named.iter().find(|one| one["holds"].is_null()) {
+            println!("k{key} on {}: {}", silent["name"], silent["why"]);
+            return None;
+        }
+        let held = named.iter().filter(|one| one["holds"]["values"] == 1).count();
+        Some((found["phase"].as_str().unwrap().to_owned(), held))
+    })
+    .await
 }
 
 /// What stands at a key as one node tells it: the lengths and first letters of its values.
