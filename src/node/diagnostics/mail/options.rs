@@ -22,6 +22,8 @@ pub struct MailOptions {
     pub to: Vec<String>,
     /// PEM text or a file of authorities; `None` for those of the system.
     pub authorities: Option<String>,
+    /// Whether the cluster has a `mail_ca` that this machine must not use.
+    ignores_authorities: bool,
     /// Whether a mail comes each Monday though nothing is wrong: who gets none knows that mail does not work.
     pub is_weekly: bool,
     /// The name with which this machine greets the relay.
@@ -71,7 +73,7 @@ impl MailOptions {
         // The owner's password goes only to the owner's relay: an admin must not get it by naming another one.
         let file = config.named("mail_password_file").filter(|_| !config.is_of_cluster(MAIL_SERVER));
         // Nor by naming an authority that lets another server pass for that relay.
-        let authorities = config.named("mail_ca").filter(|_| file.is_none() || !config.is_of_cluster("mail_ca"));
+        let ignores_authorities = file.is_some() && config.is_of_cluster("mail_ca");
         let password =
             file.map(|file| Password::File(file.into())).or_else(|| shared_password.cloned().map(Password::OfCluster));
         // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
@@ -82,10 +84,20 @@ impl MailOptions {
             password,
             from: config.named("mail_from").unwrap_or_else(|| format!("ringfort@{name}")),
             to: config.list("mail_to"),
-            authorities,
+            authorities: config.named("mail_ca").filter(|_| !ignores_authorities),
+            ignores_authorities,
             is_weekly: config.named("mail_weekly").is_some_and(|value| value == "true"),
             host: full_name.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
         })
+    }
+
+    /// What to do when no authority vouches for the relay.
+    pub(super) fn certificate_advice(&self) -> &'static str {
+        if self.ignores_authorities {
+            "this machine has its own `mail_password_file`, so it ignores the cluster's `mail_ca`; set `mail_ca` in its file"
+        } else {
+            "give its authority, or its own certificate, in `mail_ca`"
+        }
     }
 
     /// The same relay, with those who get bundles. A site without a support address sends them to `mail_to`.
@@ -136,6 +148,16 @@ mod tests {
         let machine = Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
         let config = machine.with_cluster(&[("mail_server".to_owned(), Secret::new("smtp://other".to_owned()))].into());
         assert_eq!(MailOptions::of(&config, None, "n1").unwrap().password(), Ok(None));
+    }
+
+    #[test]
+    fn a_machine_that_ignores_the_clusters_authority_says_so() {
+        let machine = Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"").unwrap();
+        let config = machine.with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
+        let ignoring = MailOptions::of(&config, None, "n1").unwrap();
+        assert_eq!(ignoring.authorities, None);
+        assert!(ignoring.certificate_advice().contains("ignores the cluster's `mail_ca`"));
+        assert!(!options().certificate_advice().contains("ignores"));
     }
 
     fn options() -> MailOptions {

@@ -214,11 +214,11 @@ impl Way<'_> {
 
     fn explained(&self, error: &Error) -> String {
         let advice = match io_kind(error) {
-            _ if is_of_certificate(error) => "; give its authority, or its own certificate, in `mail_ca`",
+            _ if is_of_certificate(error) => format!("; {}", self.options.certificate_advice()),
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
-                "; many relays listen on port 25: add :25"
+                "; many relays listen on port 25: add :25".to_owned()
             }
-            Some(_) | None => "",
+            Some(_) | None => String::new(),
         };
         format!("{}: {}{advice}", self.address, said(error))
     }
