@@ -5,8 +5,10 @@ use crate::control::fleets::FleetCommand;
 use crate::control::format::{Format, Level};
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change};
+use crate::control::schemas::SchemaCommand;
 use crate::control::update::{Progress, ReleaseFile, UpdateCommand};
 use crate::control::{Applied, Command, Refused, State};
+use crate::kv::index;
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
 
@@ -129,6 +131,17 @@ fn volumes_and_the_end_of_presence_have_these_bytes() {
     assert_eq!(commands.join("\n"), of_commands);
     assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn an_index_with_decimal_commas_needs_level_two_and_has_these_bytes() {
+    let put = |of_type| {
+        let index = index::Definition { field: "/n".to_owned(), of_type };
+        Command::Schema(SchemaCommand::PutIndex { bucket: "b".to_owned(), name: "i".to_owned(), index })
+    };
+    let with_comma = put(index::Type::NumberWithComma);
+    assert_eq!([put(index::Type::Number).level(), with_comma.level()], [Level::ONE, Level::TWO]);
+    assert_eq!(codec::hex(&with_comma.to_bytes()), include_str!("golden_level_2_index.hex").trim());
 }
 
 #[test]
