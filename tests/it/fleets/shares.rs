@@ -5,9 +5,11 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::{definition, device, factory, set_up, write};
+use crate::cluster_faces::{cluster, owned_by};
 use crate::settings::run;
 use crate::support::{Node, Reply, call, eventually, send};
 use crate::tasks::{ask, get};
+use crate::transfer::peak_mib;
 
 async fn metric(node: &Node, name: &str) -> u64 {
     let metrics = call(&node.owner(), "GET", "/metrics", &[], "").await;
@@ -145,12 +147,12 @@ async fn a_device_token_writes_no_more_than_the_configured_volume() {
 }
 
 #[tokio::test]
-async fn an_id_that_departs_leaves_the_share_of_its_device_and_an_error_is_short() {
+async fn an_id_that_departs_through_any_machine_leaves_the_share_of_its_device_and_an_error_is_short() {
     let dir = tempfile::tempdir().unwrap();
     let factory = factory();
-    let node = Node::start(&dir.path().join("data")).await;
-    set_up(&node, json!({ "keys": definition(&factory)["keys"], "write": ["online/{id}/"], "rate": 10_000 })).await;
-    let m1 = device(&node, &factory, "m1").await;
+    let nodes = cluster(dir.path(), 2).await;
+    set_up(&nodes[0], json!({ "keys": definition(&factory)["keys"], "write": ["online/{id}/"], "rate": 10_000 })).await;
+    let m1 = device(&nodes[0], &factory, "m1").await;
     let send = async |method, id: u32| {
         call(&m1, method, &format!("/v1/presence/online/m1%2F{id}?ttl=1h"), &[], "").await.status
     };
@@ -158,10 +160,34 @@ async fn an_id_that_departs_leaves_the_share_of_its_device_and_an_error_is_short
     while let Some(status) = arrivals.next().await {
         assert_eq!(status, 200);
     }
-    assert_eq!(send("PUT", 1000).await, 429);
-    assert_eq!(call(&m1, "DELETE", "/v1/presence/online/m1%2F7", &[], "").await.status, 204);
-    eventually("room for another id", async || (send("PUT", 1000).await == 200).then_some(())).await;
+    for (id, node) in (0..).zip(&nodes) {
+        assert_eq!(send("PUT", 1000 + id).await, 429);
+        let path = format!("/v1/presence/online/m1%2F{id}");
+        assert_eq!(call(&device(node, &factory, "m1").await, "DELETE", &path, &[], "").await.status, 204);
+        eventually("room for another id", async || (send("PUT", 1000 + id).await == 200).then_some(())).await;
+    }
 
     let quoted = ask(&m1, "POST", "batch", json!({ "ops": [{ "op": "x".repeat(1 << 20) }] })).await;
     assert!(quoted.status / 100 == 4 && quoted.body.len() < 10_000, "{} bytes", quoted.body.len());
+}
+
+#[tokio::test]
+async fn a_batch_of_a_thousand_large_reads_holds_only_a_few_at_a_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let factory = factory();
+    let nodes = cluster(dir.path(), 3).await;
+    owned_by(&nodes[0], &[1, 2, 3]).await;
+    set_up(&nodes[0], definition(&factory)).await;
+    let noise = (0..125_000_u64).flat_map(|at| xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()).to_le_bytes());
+    let stored = call(&nodes[0].owner(), "PUT", "/v1/kv/config/m1/large", &[], noise.collect::<Vec<_>>()).await;
+    assert_eq!(stored.status, 200);
+
+    let before = peak_mib(&nodes[0]).await;
+    let reads = vec![json!({ "op": "get", "bucket": "config", "key": "m1/large" }); 1000];
+    let answer = ask(&device(&nodes[0], &factory, "m1").await, "POST", "batch", json!({ "ops": reads })).await.json();
+    assert_eq!(answer["results"][0]["status"], 200);
+    assert_eq!(answer["results"].as_array().unwrap().len(), 1000);
+    // All at once take about 700 MiB.
+    let grown = peak_mib(&nodes[0]).await - before;
+    assert!(grown < 200, "{grown} MiB");
 }
