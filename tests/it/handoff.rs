@@ -155,8 +155,7 @@ async fn holders(at: &Single, key: usize, names: &[&str]) -> (String, usize) {
         let found = at.node.owner().ask(Method::GET, &path).await.map_err(|f| f.message).unwrap();
         let owners = found["owners"].as_array().unwrap();
         let named: Vec<_> = owners.iter().filter(|one| names.contains(&one["name"].as_str().unwrap())).collect();
-        if let Some(silent) = named.iter().find(|one| one["holds"].is_null()) {
-            println!("k{key} on {}: {}", silent["name"], silent["why"]);
+        if named.iter().any(|one| one["holds"].is_null()) {
             return None;
         }
         let held = named.iter().filter(|one| one["holds"]["values"] == 1).count();
