@@ -11,6 +11,7 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
 
+use ringfort_admin::update::keeper;
 use ringfort_api::routes;
 use ringfort_base::allocator;
 use ringfort_base::exit::Exit;
@@ -20,17 +21,19 @@ use ringfort_base::{exit, file_size, flight, memory, pulse, time};
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
+use ringfort_cluster::last_words;
 use ringfort_config::{Config, JOIN_FILE};
 use ringfort_console as console;
+use ringfort_diagnostics::crashes::{courier, panic_hook, refused_start};
+use ringfort_diagnostics::logs::Logs;
+use ringfort_diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_http::route::RouteSet;
-use ringfort_http::{handover, route, server};
-use ringfort_node::diagnostics::crashes::{courier, last_words, panic_hook, refused_start};
-use ringfort_node::diagnostics::logs::Logs;
-use ringfort_node::diagnostics::{rescue as node_rescue, supervisor};
+use ringfort_http::{handover, served, server};
 use ringfort_node::open::{NodeOpenError, NodeOptions, OpenNode};
-use ringfort_node::update::keeper;
-use ringfort_node::{background, open, worker};
+use ringfort_node::{background, open};
 use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 use ringfort_store::journal::writer::OnPoison;
 
@@ -96,7 +99,7 @@ fn note_failure(failure: &Failure) {
 
 /// `ringfort run`: the supervisor first, which starts this binary again as the worker.
 fn run_node(place: &RunArguments) -> Result<u8, Failure> {
-    let worker_of = started_by(supervisor::WORKER_OF);
+    let worker_of = started_by(WORKER_OF);
     if worker_of.is_some() {
         flight::board();
     }
@@ -295,43 +298,42 @@ async fn serve(
     let OpenNode { node, dir, way, said } = opened;
     // Its secret is used up.
     let _none = std::fs::remove_file(config.data().join(JOIN_FILE));
-    node.keep_log(logs);
+    node.black_box.keep_log(logs);
     let live = Live::start(place, config, &node, set_log(logs));
     let live = live.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
     let listeners = server::bind(&config.listen(), live.tls(), Some(&config.control_socket())).await;
     let listeners =
         listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
     let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
-    tracing::info!(?addresses, authority = node.authority().fingerprint, "serving");
-    node.listens_at(addresses);
+    tracing::info!(?addresses, authority = node.authority.fingerprint, "serving");
+    node.addresses.set(addresses);
     supervisor::service::is_ready();
     // `ringfort dev` makes the first user itself.
     if std::env::var_os(supervisor::DIE_WITH).is_none() {
-        node.announce_claim();
+        node.access.announce_claim();
     }
-    last_words::speaks(&node);
+    last_words::speaks(&node.ends);
     if let Some(why) = listeners.no_control() {
-        node.note_no_socket(why.to_owned());
+        node.alarms.note_no_socket(why.to_owned());
     }
-    node.watch();
     let peers = way.peers.clone();
     background::keep_all(&node);
-    let telling = worker::vital("timeline", node.clone().keep_timeline());
-    worker::vital("crashes", node.clone().keep_crashes(panics));
-    let talking = worker::vital("members", node.clone().keep_members(way));
-    worker::vital("said", node.clone().keep_announced(said));
-    let reloading = worker::vital("reload", live.watch(signals.hangup, node.configuration().reload_requests()));
+    let telling = worker::vital("timeline", node.timeline.clone().run());
+    worker::vital("crashes", node.crash_reports.clone().run(panics));
+    let talking = worker::vital("members", node.membership.clone().run(way));
+    worker::vital("said", node.membership.clone().announce(said));
+    let reloading = worker::vital("reload", live.watch(signals.hangup, node.configuration.reload_requests()));
     let spare = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let serving = worker::vital(
         "serve",
-        listeners.serve(route::assemble(node.clone(), route_sets()), Some(node.clone()), stopped),
+        listeners.serve(served::assemble(node.clone(), route_sets()), Some(node.clone()), stopped),
     );
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
-        () = node.switches_release() => Exit::Switched,
+        () = node.updates.switches_release() => Exit::Switched,
     };
-    node.tasks().finish_calls().await;
+    node.tasks.finish_calls().await;
     if exit == Exit::Switched {
         handover::leave(&spare);
     }
@@ -339,10 +341,10 @@ async fn serve(
     reloading.abort();
     tracing::info!("stopping: requests in flight are finished");
     flight::note_stage(Stage::Stops);
-    node.drain();
+    node.stopping.begin();
     let _nobody_left = stop.send(true);
     let _ended = serving.await;
-    node.end_talk();
+    node.closing.begin();
     let _ended = talking.await;
     let _hangs = tokio::time::timeout(TIMELINE_STOP, telling).await;
     if let Some(peers) = peers {

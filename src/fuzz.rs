@@ -2,9 +2,9 @@
 //! replay of their seeds in `tests/it/corpus.rs`. Each panics where something does not hold.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use ringfort_features::fleets::keys;
+use ringfort_features::watch::subscription::EventId;
 use ringfort_http::simple;
-use ringfort_node::fleets::keys;
-use ringfort_node::watch::subscription::EventId;
 use ringfort_proto::access::fleet::Pattern;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::kv::index;
@@ -29,14 +29,14 @@ use ringfort_control::log::record;
 use ringfort_control::log::record::Record;
 use ringfort_control::message::{Request, RequestFrame, ResponseFrame};
 use ringfort_control::{message, snapshot};
+use ringfort_features::import;
+use ringfort_features::import::rows::Format;
 use ringfort_http::framing::Framing;
 use ringfort_http::path;
 use ringfort_http::query::Query;
 use ringfort_net::wire;
 use ringfort_net::wire::decode::Decoder;
 use ringfort_net::wire::hello::{Hello, Refusal};
-use ringfort_node::kv::import;
-use ringfort_node::kv::import::rows::Format;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::member::{Membership, Setup};
 use ringfort_proto::control::{Applied, Birth, Command, State};

@@ -16,15 +16,15 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::SIGN_IN_LINK_TTL;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{listen, time};
-use ringfort_http::gate::Peer;
+use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, cookie, host, path, query};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::access::scope::Scope;
+use ringfort_runtime::caller::Caller;
 
 /// The longest that may be asked for.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -173,7 +173,7 @@ pub fn read_documents(bytes: &[u8]) -> Result<(), Problem> {
 
 /// `GET /v1/tokens`.
 pub async fn list_tokens(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "tokens": node.tokens() }))).await
+    std::future::ready(Json(json!({ "tokens": node.access.tokens() }))).await
 }
 
 /// `POST /v1/tokens`.
@@ -187,8 +187,8 @@ pub async fn add_token(
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let rights = document.rights()?;
     let (scopes, only) = (rights.scopes.clone(), rights.only.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let (id, secret) = node.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
-    let warnings = node.state().warnings_of_token(&rights);
+    let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
+    let warnings = node.control.state().warnings_of_token(&rights);
     let answer = json!({ "id": id, "name": document.name, "scopes": scopes, "only": only, "token": secret.reveal(), "warnings": warnings });
     Ok((StatusCode::CREATED, Json(answer)))
 }
@@ -199,13 +199,13 @@ pub async fn remove_token(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.remove_token(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.access.remove_token(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/users`.
 pub async fn list_users(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "users": node.users() }))).await
+    std::future::ready(Json(json!({ "users": node.access.users() }))).await
 }
 
 /// `PUT /v1/users/{name}`. Without a password the one there is stays; a new user then signs in with links only. Without
@@ -220,10 +220,10 @@ pub async fn put_user(
     let document: UserDocument = body::document(&node, &parts.headers, body).await?;
     let scopes = document.scopes.map(check_scopes).transpose()?;
     let made = match (document.password.map(Redacted::new), scopes) {
-        (Some(password), Some(scopes)) => node.put_user(&caller, &name, password, scopes).await?,
-        (None, Some(scopes)) => node.set_scopes(&caller, &name, scopes).await?,
+        (Some(password), Some(scopes)) => node.access.put_user(&caller, &name, password, scopes).await?,
+        (None, Some(scopes)) => node.access.set_scopes(&caller, &name, scopes).await?,
         (Some(password), None) => {
-            node.set_password(&caller, &name, password).await?;
+            node.access.set_password(&caller, &name, password).await?;
             false
         }
         (None, None) => {
@@ -231,7 +231,7 @@ pub async fn put_user(
             return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
         }
     };
-    let scopes = node.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
+    let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
     let status = if made { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(json!({ "name": name, "scopes": scopes }))))
 }
@@ -242,7 +242,7 @@ pub async fn remove_user(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.remove_user(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.access.remove_user(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -256,8 +256,8 @@ pub async fn change_own_password(
     let (parts, body) = request.into_parts();
     let document: PasswordDocument = body::document(&node, &parts.headers, body).await?;
     let (current, new) = (Redacted::new(document.current), Redacted::new(document.new));
-    let session = node.change_own_password(&caller, current, new).await?;
-    let cookie = cookie::set(&session, peer.is_tls(), node.who().cluster);
+    let session = node.access.change_own_password(&caller, current, new).await?;
+    let cookie = cookie::set(&session, peer.is_tls(), node.cluster.who.cluster);
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
 
@@ -276,11 +276,11 @@ pub async fn make_link(
         let detail = format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
         return Err(Problem::unprocessable("out_of_range", detail));
     }
-    let link = node.make_link(&caller, &document.user, ttl).await?;
+    let link = node.access.make_link(&caller, &document.user, ttl).await?;
     let path = format!("/sign-in/link/{}", link.code.reveal());
     let asked = host::origin(&node, &parts);
     // Whoever asks on this machine sends the link to somebody on another one.
-    let better = node.address_to_open().filter(|url| listen::is_loopback(&asked) && !listen::is_loopback(url));
+    let better = node.addresses.first_to_open().filter(|url| listen::is_loopback(&asked) && !listen::is_loopback(url));
     let url = better.unwrap_or(asked) + &path;
     let made = json!({ "url": url, "path": path, "expires": time::rfc3339(link.expires_ms) });
     Ok((StatusCode::CREATED, Json(made)))
@@ -288,8 +288,8 @@ pub async fn make_link(
 
 /// `GET /v1/claim-code`.
 pub async fn claim_code(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    let code = node.claim_code()?;
-    let url = node.address_to_open().unwrap_or_default() + "/";
+    let code = node.access.claim_code()?;
+    let url = node.addresses.first_to_open().unwrap_or_default() + "/";
     std::future::ready(Ok(Json(json!({ "code": code.as_ref().map(Redacted::reveal), "url": url })))).await
 }
 

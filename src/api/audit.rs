@@ -9,11 +9,11 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::access::audit::AuditPage;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::access::scope::Need;
 
@@ -40,7 +40,7 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
     if !(1..=AUDIT_PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {AUDIT_PAGE_MAX}")));
     }
-    std::future::ready(Ok(Json(node.audit(chain, after, limit)))).await
+    std::future::ready(Ok(Json(node.access.audit(chain, after, limit)))).await
 }
 
 fn describe_audit() -> Described {

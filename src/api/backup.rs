@@ -15,16 +15,16 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::time;
+use ringfort_features::backup::restore::RestoreOptions;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, lines, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::kv::backup::restore::RestoreOptions;
-use ringfort_node::kv::export::Pieces;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::backup;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::Pieces;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -89,14 +89,14 @@ fn download(name: &str, pieces: Pieces) -> Response {
 
 /// `GET /v1/backup`.
 pub async fn make(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Response, Problem> {
-    let name = backup::name_of(&node.who().name, time::wall_ms());
-    Ok(download(&name, node.backups().make(&caller).await?))
+    let name = backup::name_of(&node.cluster.who.name, time::wall_ms());
+    Ok(download(&name, node.backups.make(&caller).await?))
 }
 
 /// `GET /v1/backups`.
 pub async fn list(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    let (machines, unanswered) = node.backups().of_all_machines().await;
-    Ok(Json(json!({ "backups": node.backups().list().await?, "machines": machines, "unanswered": unanswered })))
+    let (machines, unanswered) = node.backups.of_all_machines().await;
+    Ok(Json(json!({ "backups": node.backups.list().await?, "machines": machines, "unanswered": unanswered })))
 }
 
 /// `GET /v1/backups/{name}`.
@@ -106,7 +106,7 @@ pub async fn fetch(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    Ok(download(&name, node.backups().read(&caller, &name).await?))
+    Ok(download(&name, node.backups.read(&caller, &name).await?))
 }
 
 /// `POST /v1/restore`.
@@ -119,7 +119,7 @@ pub async fn restore(
     let query = Query::parse(&parts.uri, &["bucket", "as"])?;
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     let options = RestoreOptions { bucket: text("bucket")?, called: text("as")? };
-    let restore = node.backups().begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
+    let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }

@@ -24,21 +24,21 @@ use crate::schema;
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_features::fleets;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, query};
+use ringfort_kv::requests::{ReadOptions, WriteOptions};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::error::NodeError;
-use ringfort_node::fleets;
-use ringfort_node::kv::admission::share::{Part, Pool};
-use ringfort_node::kv::requests::{ReadOptions, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+use ringfort_runtime::admission::share::{Part, Pool};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
 
 /// Bytes of a batch request: sixteen largest values with their base64 and JSON around them would not fit, 5 do.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -278,7 +278,7 @@ fn decode(text: &str) -> Result<Vec<u8>, Problem> {
 async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> Result<Answer, Problem> {
     let key = allowed(caller, Need::ReadValues, op)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
-    let found = node.keys().get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let found = node.keys.get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
     room.lock().take(bytes)?;
@@ -327,7 +327,7 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Value, Probl
     }
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
-    let receipt = node.keys().put(&op.bucket, key, action, options).await?;
+    let receipt = node.keys.put(&op.bucket, key, action, options).await?;
     Ok(json!({ "status": 200, "receipt": receipt }))
 }
 

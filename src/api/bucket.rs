@@ -17,11 +17,11 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path, query};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::kv::buckets::BucketOptions;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Class, Kind};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::buckets::BucketOptions;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -88,7 +88,7 @@ fn given<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, 
 }
 
 fn view(node: &Node, name: &str, bucket: &Bucket) -> Value {
-    let state = node.state();
+    let state = node.control.state();
     let fields: BTreeMap<_, _> = state.schema(bucket.id).strong.iter().map(|name| (name, "strong")).collect();
     let definition = &bucket.definition;
     json!({
@@ -107,7 +107,7 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> Value {
 
 /// `GET /v1/buckets`: those that the caller reaches.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    let buckets = node.buckets();
+    let buckets = node.control.buckets();
     let reached = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
     let all: Vec<_> = reached.map(|(name, bucket)| view(&node, name, bucket)).collect();
     std::future::ready(Json(json!({ "buckets": all }))).await
@@ -116,7 +116,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 /// `GET /v1/buckets/{name}`.
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    let bucket = node.control().bucket_view(&name).await?;
+    let bucket = node.control.bucket_view(&name).await?;
     std::future::ready(Ok(Json(view(&node, &name, &bucket)))).await
 }
 
@@ -129,8 +129,8 @@ pub async fn make(
     let (parts, body) = request.into_parts();
     let name = path::segment(parts.uri.path(), 2)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
-    let made = node.control().put_bucket(&caller, &name, options).await?;
-    let bucket = node.control().bucket_view(&name).await?;
+    let made = node.control.put_bucket(&caller, &name, options).await?;
+    let bucket = node.control.bucket_view(&name).await?;
     Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
 }
 
@@ -192,7 +192,7 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.remove_bucket(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.keys.remove_bucket(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

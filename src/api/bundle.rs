@@ -12,14 +12,14 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
+use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -132,7 +132,7 @@ pub async fn make(
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
     let (parts, body) = request.into_parts();
     let OptionsDocument { small, hide_names } = body::document(&node, &parts.headers, body).await?;
-    let bundle = node.make_bundle(&caller, BundleOptions { small, hide_names }).await?;
+    let bundle = node.bundles.make(&caller, BundleOptions { small, hide_names }).await?;
     Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
 
@@ -143,20 +143,22 @@ pub async fn send(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let part = Query::parse(&uri, &["part"])?.number("part")?;
-    node.send_bundle(&caller, &path::segment(uri.path(), 3)?, part).await?;
+    node.mailer.send_bundle(&caller, &path::segment(uri.path(), 3)?, part).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /v1/mail/test`.
 pub async fn test_mail(State(node): State<Node>) -> Result<StatusCode, Problem> {
-    node.test_mail().await?;
+    node.mailer.test().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/debug/bundles`.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    let bundles: Vec<_> = node.bundles().iter().map(|bundle| bundle.view_for(&caller)).collect();
-    Json(json!({ "bundles": bundles, "history": node.bundle_history().await, "sends_to": node.bundle_destination() }))
+    let bundles: Vec<_> = node.bundles.list().iter().map(|bundle| bundle.view_for(&caller)).collect();
+    Json(
+        json!({ "bundles": bundles, "history": node.bundles.history().await, "sends_to": node.mailer.bundle_destination() }),
+    )
 }
 
 /// `GET /v1/debug/bundles/{id}?file=`: the bundle, or one of its files as text.
@@ -166,10 +168,10 @@ pub async fn fetch(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let id = path::segment(uri.path(), 3)?;
-    let bundle = node.bundle(&id)?;
+    let bundle = node.bundles.get(&id)?;
     // The answer comes first, so that only the name of a real file gets into the audit.
     let response = answer(&bundle, &uri)?;
-    node.note_download(&caller, &id, Query::parse(&uri, &["file"])?.text("file")?).await;
+    node.bundles.note_download(&caller, &id, Query::parse(&uri, &["file"])?.text("file")?).await;
     Ok(response)
 }
 

@@ -14,20 +14,20 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::{describe, kv, schema};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_features::cache::{Found, Lookup};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, long_poll, path};
+use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::cache::{Found, Lookup};
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::Receipt;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{CONTENT_TYPE_BYTES_MAX, LEASE_MS, SOURCES_MAX};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::kv::object::check_content_type;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
 const ONE: &str = "/v1/cache/{bucket}/{*id}";
@@ -119,16 +119,16 @@ async fn read(
     // Now, so that nobody computes a result that its PUT would refuse.
     query.ttl_ms("ttl")?;
     let sources = query.all("of").map(source).collect::<Result<_, _>>()?;
-    let question = node.cache().question(&caller, result, sources).await?;
-    let lookup = node.cache().look_up(&question).await?;
+    let question = node.cache.question(&caller, result, sources).await?;
+    let lookup = node.cache.look_up(&question).await?;
     let now = answer(&lookup, &headers);
     let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(now) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
         let lookup = tokio::select! {
-            lookup = node.cache().wait(&question, job, wait) => lookup?,
-            dismissed = node.watches().dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
+            lookup = node.cache.wait(&question, job, wait) => lookup?,
+            dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
         };
-        node.control().recheck(&caller)?;
+        node.control.recheck(&caller)?;
         Ok(answer(&lookup, &headers))
     }))
 }
@@ -153,10 +153,10 @@ async fn write(
     }
     check_content_type(&content_type).map_err(NodeError::from)?;
     let coding = kv::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
-    let redeemed = node.cache().redeem(&caller, result, ticket).await?;
+    let redeemed = node.cache.redeem(&caller, result, ticket).await?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored =
-        node.cache().store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
+        node.cache.store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
     let changed =
         "a source has changed or the result was dropped since the ticket was given; nothing was stored; ask again";
     stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
@@ -170,8 +170,8 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let ((bucket, id), _known) = (path::bucket_and_id(uri.path())?, query(&uri)?);
     match kv::text(&headers, &TICKET)? {
-        Some(ticket) => node.cache().give_back(node.cache().redeem(&caller, (bucket, id), ticket).await?).await,
-        None => node.cache().drop_result(&caller, (bucket, id)).await?,
+        Some(ticket) => node.cache.give_back(node.cache.redeem(&caller, (bucket, id), ticket).await?).await,
+        None => node.cache.drop_result(&caller, (bucket, id)).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }

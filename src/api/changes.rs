@@ -12,17 +12,17 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::{describe, kv};
 use ringfort_base::limits::KEY_BYTES_MAX;
+use ringfort_features::watch::subscription::EventId;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{change_stream, long_poll, path};
+use ringfort_kv::requests::Value;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::kv::requests::Value;
-use ringfort_node::watch::subscription::EventId;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
+use ringfort_runtime::caller::Caller;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -55,7 +55,7 @@ async fn changes(
         ));
     }
     let after = headers.get("last-event-id").and_then(|id| EventId::parse(id.to_str().ok()?));
-    let subscription = node.watches().subscribe(&caller, &bucket, prefix, after).await?;
+    let subscription = node.watches.subscribe(&caller, &bucket, prefix, after).await?;
     change_stream::answer(node, caller, change_stream::Keys { subscription, with_values })
 }
 
@@ -71,26 +71,26 @@ pub(crate) async fn poll(
     headers: HeaderMap,
     (wait, is_required): (Duration, bool),
 ) -> Result<Response, Problem> {
-    let waiter = match node.watches().waiter(&caller, &bucket, &key).await {
+    let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
     };
-    let found = node.keys().get_watched(&bucket, &key).await?;
+    let found = node.keys.get_watched(&bucket, &key).await?;
     let now = answer(found.as_ref(), &headers)?;
     let is_known = now.status()
         == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
     let Some(mut waiter) = waiter.filter(|_| is_known) else { return Ok(now) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
-        let read = async || node.keys().get_watched(&bucket, &key).await;
+        let read = async || node.keys.get_watched(&bucket, &key).await;
         let found = tokio::select! {
             changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
                 Ok(changed) => changed?,
                 Err(_over) => read().await?,
             },
             // Thousands are sent away at once, and each reads at the next node anyway.
-            dismissed = node.watches().dismissed(&caller) => dismissed.map(|()| found.clone())?,
+            dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
         };
-        node.control().recheck(&caller)?;
+        node.control.recheck(&caller)?;
         answer(found.as_ref(), &headers)
     }))
 }

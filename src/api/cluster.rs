@@ -15,14 +15,14 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_cluster::plan::{PartView, Removal};
+use ringfort_diagnostics::blackbox::last_minutes::InsideView;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path, query};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::cluster::plan::{PartView, Removal};
-use ringfort_node::diagnostics::blackbox::last_minutes::InsideView;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 /// How long an invite opens the cluster where nothing else is said: a working day and a night.
 const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -222,7 +222,7 @@ struct DrainDocument {
 
 /// `GET /v1/members`.
 pub async fn members(State(node): State<Node>) -> Json<Value> {
-    let members = node.members();
+    let members = node.membership.list();
     std::future::ready(Json(json!({ "members": members }))).await
 }
 
@@ -230,7 +230,7 @@ pub async fn members(State(node): State<Node>) -> Json<Value> {
 pub async fn find(State(node): State<Node>, request: Request) -> Result<Json<Value>, Problem> {
     let (parts, body) = request.into_parts();
     let SearchDocument { addresses } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(json!({ "addresses": node.find_members(&addresses).await? })))
+    Ok(Json(json!({ "addresses": node.membership.find_members(&addresses).await? })))
 }
 
 /// `POST /v1/invites`: the token is shown once.
@@ -243,7 +243,7 @@ pub async fn invite(
     let document: InviteDocument = body::document(&node, &parts.headers, body).await?;
     let ttl = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let ttl = ttl.map_or(INVITE_TTL, Duration::from_millis);
-    let invitation = node.invite(&caller, ttl, document.replaces.as_deref(), document.gone_for_good).await?;
+    let invitation = node.joins.invite(&caller, ttl, document.replaces.as_deref(), document.gone_for_good).await?;
     let made = json!({
         "id": invitation.id,
         "token": invitation.token,
@@ -257,7 +257,7 @@ pub async fn invite(
 
 /// `GET /v1/invites`.
 pub async fn list_invites(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "invites": node.invites().list().await? })))
+    Ok(Json(json!({ "invites": node.joins.invites().list().await? })))
 }
 
 /// `DELETE /v1/invites/{id}`.
@@ -266,7 +266,7 @@ pub async fn remove_invite(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.invites().remove(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.joins.invites().remove(&caller, &path::segment(uri.path(), 2)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -276,7 +276,7 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<PartView>, Problem> {
-    Ok(Json(node.leave(&caller, &path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.ring.leave(&caller, &path::segment(uri.path(), 2)?).await?))
 }
 
 /// `POST /v1/members/{id}/remove`.
@@ -288,7 +288,7 @@ pub async fn remove(
     let (parts, body) = request.into_parts();
     let RemovalDocument { accept_loss, gone_for_good } = body::document(&node, &parts.headers, body).await?;
     let removal = Removal { accept_loss, gone_for_good };
-    Ok(Json(node.remove(&caller, &path::segment(parts.uri.path(), 2)?, removal).await?))
+    Ok(Json(node.ring.remove(&caller, &path::segment(parts.uri.path(), 2)?, removal).await?))
 }
 
 /// `POST /v1/members/{id}/replace`.
@@ -299,7 +299,7 @@ pub async fn replace(
 ) -> Result<Json<PartView>, Problem> {
     let (parts, body) = request.into_parts();
     let ReplacementDocument { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.replace(&caller, &path::segment(parts.uri.path(), 2)?, by, gone_for_good).await?))
+    Ok(Json(node.ring.replace(&caller, &path::segment(parts.uri.path(), 2)?, by, gone_for_good).await?))
 }
 
 /// `POST /v1/members/{id}/drain`.
@@ -312,7 +312,7 @@ pub async fn drain(
     let DrainDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    Ok(Json(node.divert(&caller, &path::segment(parts.uri.path(), 2)?, Some((reason, lasts))).await?))
+    Ok(Json(node.ring.divert(&caller, &path::segment(parts.uri.path(), 2)?, Some((reason, lasts))).await?))
 }
 
 /// `POST /v1/members/{id}/undrain`.
@@ -321,12 +321,12 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<PartView>, Problem> {
-    Ok(Json(node.divert(&caller, &path::segment(uri.path(), 2)?, None).await?))
+    Ok(Json(node.ring.divert(&caller, &path::segment(uri.path(), 2)?, None).await?))
 }
 
 /// `GET /v1/members/{id}/inside`: of any node, from any node; of one that is gone, its last minutes.
 pub async fn inside(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
-    Ok(Json(node.inside(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.last_minutes.inside(&path::segment(uri.path(), 2)?).await?))
 }
 
 fn describe_make_invite() -> Described {

@@ -13,9 +13,9 @@ use crate::endpoint::{Endpoint, Routes};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::settings::Reloaded;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::settings::Reloaded;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -53,23 +53,23 @@ pub(crate) static ROUTES: Routes = Routes {
 
 /// `GET /v1/config`.
 pub async fn show(State(node): State<Node>) -> Json<Value> {
-    let settings = node.settings();
+    let settings = node.configuration.now();
     let answer = json!({
         "config": settings.config,
         "certificate": settings.certificate,
-        "authority": { "fingerprint": node.authority().fingerprint },
+        "authority": { "fingerprint": node.authority.fingerprint },
     });
     std::future::ready(Json(answer)).await
 }
 
 /// `POST /v1/config/reload`.
 pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Reloaded>, Problem> {
-    Ok(Json(node.reload(&caller).await?))
+    Ok(Json(node.reloads.reload(&caller).await?))
 }
 
 /// `GET /v1/ca`: the authority's certificate, for whoever wants to trust it.
 pub async fn authority(State(node): State<Node>) -> Response {
-    let pem = node.authority().pem.clone();
+    let pem = node.authority.pem.clone();
     std::future::ready(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()).await
 }
 

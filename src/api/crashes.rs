@@ -9,12 +9,12 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
+use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{crashes, path};
 use ringfort_node::Node;
-use ringfort_node::diagnostics::crashes::view::CrashesView;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::crash::Report;
 
@@ -41,12 +41,12 @@ pub(crate) static ROUTES: Routes = Routes {
 /// `GET /v1/crashes?kind=&node=&since=&until=&text=&regex=`.
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
     let query = crashes::read(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
-    Ok(Json(node.crashes_of(&query).await))
+    Ok(Json(node.crash_reports.matching(&query).await))
 }
 
 /// `GET /v1/crashes/{id}`.
 pub async fn one(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(node.crash(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.crash_reports.report(&path::segment(uri.path(), 2)?).await?))
 }
 
 fn describe_list() -> Described {

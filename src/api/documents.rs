@@ -12,19 +12,19 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv::header_value;
 use crate::{describe, kv, schema};
 use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_features::documents::view::VersionsView;
+use ringfort_features::documents::{InForce, Terms, content};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, long_poll, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::documents::view::VersionsView;
-use ringfort_node::documents::{InForce, Terms, content};
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::documents::{Version, parse_time, routes};
 use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 const FROM: HeaderName = HeaderName::from_static("ringfort-from");
 const NEXT: HeaderName = HeaderName::from_static("ringfort-next");
@@ -134,7 +134,7 @@ fn etag_of(number: u64) -> String {
 }
 
 async fn list(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "documents": node.documents().views() }))).await
+    std::future::ready(Json(json!({ "documents": node.documents.views() }))).await
 }
 
 pub(crate) async fn read(
@@ -148,7 +148,7 @@ pub(crate) async fn read(
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
     }
-    let found = node.documents().in_force(&caller, &name, at_ms).await?;
+    let found = node.documents.in_force(&caller, &name, at_ms).await?;
     let (seen, is_final) = (found.version.as_ref().map(|version| version.number), found.is_final);
     let mut response = answer(&node, &name, found, &headers).await?;
     if at_ms.is_some() {
@@ -160,9 +160,9 @@ pub(crate) async fn read(
         || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let Some(wait) = wait.filter(|_| is_known) else { return Ok(response) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), response, async move {
-        node.documents().changed(&caller, &name, seen, wait).await;
-        node.control().recheck(&caller)?;
-        answer(&node, &name, node.documents().in_force(&caller, &name, None).await?, &headers).await
+        node.documents.changed(&caller, &name, seen, wait).await;
+        node.control.recheck(&caller)?;
+        answer(&node, &name, node.documents.in_force(&caller, &name, None).await?, &headers).await
     }))
 }
 
@@ -187,7 +187,7 @@ async fn body_of(node: &Node, version: &Version, request: &HeaderMap) -> Result<
     let mut response = match &version.content {
         None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(content) => kv::harmless(&content.content_type, "", &node.documents().body(content).await?),
+        Some(content) => kv::harmless(&content.content_type, "", &node.documents.body(content).await?),
     };
     response.headers_mut().insert(header::ETAG, header_value(&etag));
     response.headers_mut().insert(FROM, header_value(&tick_text(version.from_ms)));
@@ -200,7 +200,7 @@ pub(crate) async fn read_version(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    body_of(&node, &node.documents().version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
+    body_of(&node, &node.documents.version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
 }
 
 fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
@@ -230,7 +230,7 @@ pub(crate) async fn write(
     body: Body,
 ) -> Result<Response, Problem> {
     let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "empty"])?);
-    caller.check(ringfort_node::documents::need_to_change(&name))?;
+    caller.check(ringfort_features::documents::need_to_change(&name))?;
     if kv::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
             "bad_header",
@@ -242,14 +242,14 @@ pub(crate) async fn write(
     let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
     let mut notes = Vec::new();
     if name == routes::NAME {
-        let missing = node.documents().missing_buckets(&node.documents().table_of(&content).await?);
+        let missing = node.documents.missing_buckets(&node.documents.table_of(&content).await?);
         notes.extend(
             missing.iter().take(10).map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
         );
     }
-    let (number, is_new) = node.documents().put(&caller, &name, Some(content), terms).await?;
-    let from_ms = node.documents().version(&caller, &name, number).await?.from_ms;
-    let staged = node.documents().view(&caller, &name).await?.staged;
+    let (number, is_new) = node.documents.put(&caller, &name, Some(content), terms).await?;
+    let from_ms = node.documents.version(&caller, &name, number).await?.from_ms;
+    let staged = node.documents.view(&caller, &name).await?.staged;
     let later = staged.iter().filter(|other| parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms));
     notes.extend(
         later.map(|other| format!("version {} is staged, and replaces this one at {}", other.version, other.from)),
@@ -266,7 +266,7 @@ pub(crate) async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.documents().put(&caller, &name(&uri)?, None, terms(&Query::parse(&uri, &["from"])?, &headers)?).await?;
+    node.documents.put(&caller, &name(&uri)?, None, terms(&Query::parse(&uri, &["from"])?, &headers)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -280,7 +280,7 @@ pub(crate) async fn versions(
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
     }
-    Ok(Json(node.documents().versions(&caller, &name(&uri)?, query.number("before")?, limit).await?))
+    Ok(Json(node.documents.versions(&caller, &name(&uri)?, query.number("before")?, limit).await?))
 }
 
 pub(crate) async fn cancel(
@@ -288,7 +288,7 @@ pub(crate) async fn cancel(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.documents().cancel(&caller, &name(&uri)?, number(&uri)?).await?;
+    node.documents.cancel(&caller, &name(&uri)?, number(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -298,11 +298,11 @@ pub(crate) async fn diff(
     uri: Uri,
 ) -> Result<String, Problem> {
     let query = Query::parse(&uri, &["old", "new"])?;
-    Ok(node.documents().diff(&caller, &name(&uri)?, query.number("old")?, query.number("new")?).await?)
+    Ok(node.documents.diff(&caller, &name(&uri)?, query.number("old")?, query.number("new")?).await?)
 }
 
 async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
-    node.documents().reset_seal(&caller).await?;
+    node.documents.reset_seal(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

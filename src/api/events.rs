@@ -16,15 +16,15 @@ use tokio::sync::watch;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_diagnostics::events::{EventId, Following};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::sse;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::events::{EventId, Following};
-use ringfort_node::kv::admission::Permit;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::caller::Caller;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[Endpoint::new(
@@ -68,11 +68,11 @@ pub async fn events(
         Some("false") => false,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`follow` is true or false")),
     };
-    let place = node.permits().enter_events(&caller)?;
+    let place = node.permits.enter_events(&caller)?;
     let after = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(EventId::parse));
     // What is no id of ours is one of which nothing is known.
-    let after = after.map(|id| id.unwrap_or(EventId { node: node.who().node, start: 0, seq: u64::MAX }));
-    let (events, beat) = (node.new_events(), node.beat());
+    let after = after.map(|id| id.unwrap_or(EventId { node: node.cluster.who.node, start: 0, seq: u64::MAX }));
+    let (events, beat) = (node.timeline.new_events(), node.sampler.beat());
     let stream = Stream { node, caller, after, events, beat, follows, begun: false, ended: false, _place: place };
     let pieces = stream::unfold(stream, |mut stream| async {
         let piece = stream.next().await?;
@@ -91,18 +91,18 @@ impl Stream {
             tokio::select! {
                 event = self.events.changed() => event.ok()?,
                 beat = self.beat.changed() => beat.ok()?,
-                () = self.node.drained() => return None,
+                () = self.node.stopping.begun() => return None,
             }
         }
         self.ended = !self.follows;
-        if !self.node.is_still_allowed(&self.caller, Need::Observe) {
+        if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
         self.events.mark_unchanged();
         // Also a sign of life.
         let mut piece = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
         self.begun = true;
-        let following = self.node.events_after(self.after);
+        let following = self.node.timeline.events_after(self.after);
         self.after = Some(following.last);
         write(&following, &mut piece);
         Some(piece)

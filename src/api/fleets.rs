@@ -9,16 +9,16 @@ use serde_json::{Value, json};
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_features::fleets::manage::{DeviceView, FleetView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::fleets::manage::{DeviceView, FleetView};
 use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
+use ringfort_runtime::caller::Caller;
 
 const ONE: &str = "/v1/fleets/{name}";
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
@@ -102,11 +102,11 @@ fn name(uri: &Uri) -> Result<String, Problem> {
 }
 
 async fn list(State(node): State<Node>) -> Json<Value> {
-    std::future::ready(Json(json!({ "fleets": node.fleets().views() }))).await
+    std::future::ready(Json(json!({ "fleets": node.fleets.views() }))).await
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<FleetView>, Problem> {
-    Ok(Json(node.fleets().view(&name(&uri)?).await?))
+    Ok(Json(node.fleets.view(&name(&uri)?).await?))
 }
 
 async fn define(
@@ -116,7 +116,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
-    let is_new = node.fleets().put(&caller, &name(&uri)?, &body::document(&node, &headers, body).await?).await?;
+    let is_new = node.fleets.put(&caller, &name(&uri)?, &body::document(&node, &headers, body).await?).await?;
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, show(State(node), uri).await?))
 }
 
@@ -125,7 +125,7 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.fleets().remove(&caller, &name(&uri)?).await?;
+    node.fleets.remove(&caller, &name(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -137,19 +137,18 @@ async fn block(
     body: Body,
 ) -> Result<Json<FleetView>, Problem> {
     let Ids { ids } = body::document(&node, &headers, body).await?;
-    node.fleets().set_blocked(&caller, &name(&uri)?, ids, uri.path().ends_with("/block")).await?;
+    node.fleets.set_blocked(&caller, &name(&uri)?, ids, uri.path().ends_with("/block")).await?;
     show(State(node), uri).await
 }
 
 async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
     let query = Query::parse(&uri, &["after"])?;
-    let (ids, more) =
-        node.fleets().blocked(&name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
+    let (ids, more) = node.fleets.blocked(&name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
     Ok(Json(json!({ "next": ids.last().filter(|_| more), "ids": ids })))
 }
 
 async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
-    Ok(Json(node.fleets().device(&name(&uri)?, &path::segment(uri.path(), 4)?).await?))
+    Ok(Json(node.fleets.device(&name(&uri)?, &path::segment(uri.path(), 4)?).await?))
 }
 
 fn describe_read(meaning: &'static str, schema: &'static str) -> Described {

@@ -4,15 +4,15 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json, routing};
+use ringfort_features::indexes::{Defined, IndexView};
 use ringfort_http::body;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::indexes::{Defined, IndexView};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 use serde_json::{Value, json};
 
 use crate::describe::{self, Content, Described};
@@ -52,12 +52,12 @@ fn names(uri: &Uri) -> Result<(String, String), Problem> {
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "indexes": node.indexes().views(&path::segment(uri.path(), 2)?).await? })))
+    Ok(Json(json!({ "indexes": node.indexes.views(&path::segment(uri.path(), 2)?).await? })))
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
     let (bucket, name) = names(&uri)?;
-    Ok(Json(node.indexes().view(&bucket, &name).await?))
+    Ok(Json(node.indexes.view(&bucket, &name).await?))
 }
 
 async fn define(
@@ -68,8 +68,8 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
     let ((bucket, name), definition) = (names(&uri)?, body::document(&node, &headers, body).await?);
-    let Defined { is_new, warnings } = node.indexes().put(&caller, &bucket, &name, definition).await?;
-    let index = IndexView { warnings, ..node.indexes().view(&bucket, &name).await? };
+    let Defined { is_new, warnings } = node.indexes.put(&caller, &bucket, &name, definition).await?;
+    let index = IndexView { warnings, ..node.indexes.view(&bucket, &name).await? };
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(index)))
 }
 
@@ -79,7 +79,7 @@ async fn remove(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (bucket, name) = names(&uri)?;
-    node.indexes().remove(&caller, &bucket, &name).await?;
+    node.indexes.remove(&caller, &bucket, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

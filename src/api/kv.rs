@@ -23,17 +23,17 @@ use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, etag, path};
+use ringfort_kv::list::Range;
+use ringfort_kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::list::Range;
-use ringfort_node::kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
 
 /// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
@@ -133,13 +133,13 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
             None => {}
         }
     }
-    let found = node.keys().get(&bucket, &key, options).await?;
+    let found = node.keys.get(&bucket, &key, options).await?;
     let Some(value) = found else { return Err(absent()) };
     let mut response = match query.number::<usize>("sibling")? {
         Some(number) => one_of(&value, number)?,
         None => all(&value, request.headers())?,
     };
-    if consistency == Consistency::Local && node.keys().place_of(&bucket, &key)?.owners.len() == 1 {
+    if consistency == Consistency::Local && node.keys.place_of(&bucket, &key)?.owners.len() == 1 {
         // The only owner's answer is never stale. How old one of several may be, nobody measures yet: nothing is claimed.
         response.headers_mut().insert(AGE_MS, HeaderValue::from_static("0"));
     }
@@ -276,7 +276,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     check_whole(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
-    match node.keys().put(&bucket, key.clone(), action, options).await {
+    match node.keys.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => {
             let mut response = Json(&receipt).into_response();
             if let Some(etag) = &receipt.etag {
@@ -308,7 +308,7 @@ fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
 
 /// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
-    let members = match node.keys().get(bucket, key, ReadOptions::default()).await {
+    let members = match node.keys.get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => siblings(&value),
         Ok(None) | Err(_) => return problem,
     };
@@ -321,7 +321,7 @@ pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<R
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
     let options =
         options(&Query::parse(request.uri(), &WRITE_PARAMETERS)?, request.headers(), request.extensions().get())?;
-    Ok(Json(node.keys().put(&bucket, key, Action::Delete, options).await?))
+    Ok(Json(node.keys.put(&bucket, key, Action::Delete, options).await?))
 }
 
 pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller>) -> Result<WriteOptions, Problem> {

@@ -6,20 +6,20 @@ use axum::{Json, routing};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, time};
+use ringfort_features::indexes::query;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_kv::list::{Bounds, Found, Listed, Range};
 use ringfort_node::Node;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::indexes::query;
-use ringfort_node::kv::list::{Bounds, Found, Listed, Range};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::index::POSITION_BYTES_MAX;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::telemetry::Operation;
 use serde::Serialize;
 use serde_json::json;
 
@@ -95,7 +95,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Page>, Problem>
     // Before the read, so that no value ends between the read and its row.
     let now_ms = time::wall_ms();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
-        let mut found = node.indexes().query(&bucket, &by_index(index, &query)?).await?;
+        let mut found = node.indexes.query(&bucket, &by_index(index, &query)?).await?;
         let next = found.next.take().map(|position| codec::base64url(&position));
         (found, (next, None))
     } else {
@@ -120,7 +120,7 @@ async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Probl
         range = Range { after, way: Way::Back, ..range };
     }
     let [from, before] = ["from", "before"].map(|name| query.bytes(name).map(<[u8]>::to_vec));
-    Ok(node.keys().list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
+    Ok(node.keys.list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
 }
 
 fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {

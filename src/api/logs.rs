@@ -21,17 +21,17 @@ use crate::schema;
 use ringfort_base::limits::BOOK_PAGE_LINES_MAX;
 use ringfort_base::limits::LOG_PAGE_LINES;
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
+use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
-use ringfort_node::kv::admission::Permit;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::logline::filter::{Filter, SearchError};
 use ringfort_proto::diagnostics::logline::{Key, Level};
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::caller::Caller;
 
 /// Between two looks at the other nodes for who follows their log.
 const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -115,14 +115,14 @@ pub async fn show(
         Some("true") => return follow(node, caller, &headers, asked),
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`follow` is true or false")),
     }
-    let page = node.log_page(&asked).await.map_err(refused)?;
+    let page = node.log_search.page(&asked).await.map_err(refused)?;
     Ok(Json(page).into_response())
 }
 
 fn follow(node: Node, caller: Caller, headers: &HeaderMap, asked: LogQuery) -> Result<Response, Problem> {
     Filter::new(asked.search.clone(), asked.after, asked.before).map_err(refused)?;
     let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
-    let place = node.permits().enter_events(&caller)?;
+    let place = node.permits.enter_events(&caller)?;
     let follower = Follower::new(LogQuery { after: last.or(asked.after), before: None, ..asked });
     let stream = Stream { node, caller, follower, begun: false, silent: Value::Null, _place: place };
     let pieces = stream::unfold(stream, |mut stream| async {
@@ -137,13 +137,13 @@ impl Stream {
         if self.begun {
             tokio::select! {
                 () = tokio::time::sleep(LOG_FOLLOW_EVERY) => {}
-                () = self.node.drained() => return None,
+                () = self.node.stopping.begun() => return None,
             }
         }
-        if !self.node.is_still_allowed(&self.caller, Need::Observe) {
+        if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
-        let page = self.follower.next(&self.node).await;
+        let page = self.follower.next(&self.node.log_search).await;
         // A comment is a sign of life.
         let mut piece = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
         self.begun = true;
@@ -183,7 +183,7 @@ pub async fn set_level(
     };
     let on = logs::named(&node, named.as_deref())?;
     tracing::info!(caller = &*caller.name, part = document.target, level = level.name(), "a level is to be changed");
-    let refused = node.set_level(&caller, on, &document.target, level, for_ms).await;
+    let refused = node.log_search.set_level(&caller, on, &document.target, level, for_ms).await;
     let refused = refused.map_err(|error| match error {
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
         LevelOrderError::Node(error) => error.into(),

@@ -13,8 +13,8 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 const CERTIFICATE: &str = "/v1/certificate";
 
@@ -83,11 +83,11 @@ async fn upload(
     body: Body,
 ) -> Result<Json<Value>, Problem> {
     let Document { certificate, key } = body::document(&node, &headers, body).await?;
-    Ok(Json(json!(node.certificate_uploads().put(&caller, certificate.as_bytes(), key.as_bytes()).await?)))
+    Ok(Json(json!(node.uploads.put(&caller, certificate.as_bytes(), key.as_bytes()).await?)))
 }
 
 async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
-    node.certificate_uploads().remove(&caller).await?;
+    node.uploads.remove(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -96,7 +96,7 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.restarts().order(&caller, node.node_named(&path::segment(uri.path(), 2)?)?).await?;
+    node.restarts.order(&caller, node.control.node_named(&path::segment(uri.path(), 2)?)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

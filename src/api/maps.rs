@@ -12,14 +12,14 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::Receipt;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::Action;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
@@ -69,7 +69,7 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = action(kv::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
     parts.extensions.get().map_or(Ok(()), |caller: &Caller| caller.check_bounds(&action, &bucket, &key))?;
-    Ok(Json(node.keys().put(&bucket, key, action, options).await?))
+    Ok(Json(node.keys.put(&bucket, key, action, options).await?))
 }
 
 fn describe_patch() -> Described {

@@ -5,11 +5,11 @@ use axum::{Json, routing};
 
 use crate::describe::{self, Content};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_admin::access::refusals::table::RefusalsView;
+use ringfort_diagnostics::availability::AvailabilityView;
+use ringfort_diagnostics::snmp;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::access::refusals::table::RefusalsView;
-use ringfort_node::diagnostics::availability::AvailabilityView;
-use ringfort_node::diagnostics::snmp;
 use ringfort_proto::access::scope::Need;
 
 pub(crate) static ROUTES: Routes = Routes {
@@ -41,11 +41,11 @@ pub(crate) static ROUTES: Routes = Routes {
 };
 
 async fn refused(State(node): State<Node>) -> Json<RefusalsView> {
-    Json(node.refusals().view().await)
+    Json(node.refusals.view().await)
 }
 
 async fn availability(State(node): State<Node>) -> Json<AvailabilityView> {
-    Json(node.availability().view().await)
+    Json(node.availability.view().await)
 }
 
 const SCHEMAS: &str = r#"

@@ -20,8 +20,8 @@ use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 /// How long a device may keep the list of nodes: nodes come and go in minutes, and a cache in front should help.
 const NODES_FRESH: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub async fn nodes(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let query = Query::parse(&uri, &["zone"])?;
-    let body = json!({ "nodes": node.nodes_for(caller.from, query.text("zone")?) }).to_string();
+    let body = json!({ "nodes": node.membership.nodes_for(caller.from, query.text("zone")?) }).to_string();
     let etag = format!("\"{}\"", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
     let mut response = if etag::is_known(&headers, etag.as_bytes()) {
         StatusCode::NOT_MODIFIED.into_response()

@@ -12,16 +12,16 @@ use crate::{describe, schema};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time;
+use ringfort_features::presence::view::{Listing, Present};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::presence::view::{Listing, Present};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::presence::{ID_BYTES_MAX, TTL_MS_DEFAULT, VALUE_BYTES_MAX};
+use ringfort_runtime::caller::Caller;
 
 const ONE: &str = "/v1/presence/{bucket}/{*id}";
 
@@ -96,20 +96,22 @@ async fn renew(
             "the value of a present id is JSON or UTF-8 text; nothing was changed",
         ));
     }
-    let written = node.presence().renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
-    Ok(Json(json!({ "id": id, "ttl": time::short_duration(ttl_ms), "machine": node.who().name, "written": written })))
+    let written = node.presence.renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
+    Ok(Json(
+        json!({ "id": id, "ttl": time::short_duration(ttl_ms), "machine": node.cluster.who.name, "written": written }),
+    ))
 }
 
 async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
     let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
-    node.presence().sign_off(&bucket, &id).await?;
+    node.presence.sign_off(&bucket, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
     let ((bucket, id), _none) = (bucket_and_id(&uri)?, Query::parse(&uri, &[])?);
     let absent = || Problem::new(StatusCode::NOT_FOUND, "not_present", "this id is not present");
-    node.presence().get(&bucket, &id).await?.map(Json).ok_or_else(absent)
+    node.presence.get(&bucket, &id).await?.map(Json).ok_or_else(absent)
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Problem> {
@@ -124,7 +126,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Listing>, Probl
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`count` is true or false")),
     };
     let (prefix, after) = (query.text("prefix")?.unwrap_or_default(), query.text("after")?.unwrap_or_default());
-    Ok(Json(node.presence().list(&bucket, prefix, after, limit).await?))
+    Ok(Json(node.presence.list(&bucket, prefix, after, limit).await?))
 }
 
 fn described(parameters: Vec<Value>, responses: &[describe::Answer]) -> Described {

@@ -12,19 +12,19 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::kv;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_features::register::{Filter, IdView, Release, Save, Stored, Take};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::register::{Filter, IdView, Release, Save, Stored, Take};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::tasks::program::Life;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::telemetry::Operation;
 
 mod described;
 
@@ -190,7 +190,7 @@ async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, ur
     if !caller.may_at(Need::ReadValues, &name, &id) {
         return Err(caller.out_of_reach("to take an id is to read its state too").into());
     }
-    Ok(match node.registers().take(&caller, &name, &id, &life).await? {
+    Ok(match node.registers.take(&caller, &name, &id, &life).await? {
         Take::Taken { fence, etag, state } => served(state.as_ref(), fence, Some(&etag)),
         Take::Held(view) => held(*view),
     })
@@ -213,7 +213,7 @@ async fn save(
     kv::check_whole(&headers)?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
-    let (etag, mut response) = match node.registers().save(&caller, &name, &id, fence, &etags, state).await? {
+    let (etag, mut response) = match node.registers.save(&caller, &name, &id, fence, &etags, state).await? {
         Save::Saved { etag } => {
             (kv::header_value(&etag), Json(json!({ "outcome": "ok", "fence": fence, "etag": etag })).into_response())
         }
@@ -242,7 +242,7 @@ async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
         Some("drop") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
     };
-    match node.registers().let_go(&name, &id, fence_of(&headers)?, drops_state).await? {
+    match node.registers.let_go(&name, &id, fence_of(&headers)?, drops_state).await? {
         Release::Done => Ok(StatusCode::NO_CONTENT),
         Release::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
@@ -253,12 +253,12 @@ async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
 
 async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
     let (name, id) = subject(request.uri())?;
-    Ok(Json(node.registers().look_up(&name, &id).await?.0))
+    Ok(Json(node.registers.look_up(&name, &id).await?.0))
 }
 
 async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = subject(&uri)?;
-    let (view, state) = node.registers().look_up(&name, &id).await?;
+    let (view, state) = node.registers.look_up(&name, &id).await?;
     let state = state.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
     Ok(served(Some(&state), view.fence, view.etag.as_deref()))
 }
@@ -267,7 +267,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem
     let query = Query::parse(&uri, &["prefix", "by", "after", "after_b64", "limit"])?;
     let (range, limit) = kv::range(&query)?;
     let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
-    let (ids, next) = node.registers().list(&path::segment(uri.path(), 2)?, filter).await?;
+    let (ids, next) = node.registers.list(&path::segment(uri.path(), 2)?, filter).await?;
     Ok(Json(kv::page("ids", json!(ids), next)))
 }
 
@@ -276,13 +276,13 @@ async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Prob
     let (name, query) = (path::segment(uri.path(), 2)?, Query::parse(&uri, &["after", "limit"])?);
     let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
     let (after, limit) = (query.text("after")?.unwrap_or_default(), kv::limit(&query, REFUSED_PAGE_MAX)?);
-    let (states, next) = node.registers().refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
+    let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
     Ok(Json(json!({ "refused": states, "next": next })))
 }
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = subject(&uri)?;
-    let (view, state) = node.registers().refused_state(&name, &id, &path::segment(uri.path(), 5)?).await?;
+    let (view, state) = node.registers.refused_state(&name, &id, &path::segment(uri.path(), 5)?).await?;
     Ok(served(Some(&state), view.fence, None))
 }
 
@@ -292,7 +292,7 @@ async fn discard(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (name, id) = subject(&uri)?;
-    node.registers().discard(&caller, &name, &id, &path::segment(uri.path(), 5)?).await?;
+    node.registers.discard(&caller, &name, &id, &path::segment(uri.path(), 5)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -305,12 +305,12 @@ async fn restore(
     let ((name, id), query) = (path::register_and_id(uri.path())?, Query::parse(&uri, &["kept"])?);
     let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
     let if_match = kv::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
-    node.registers().restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;
+    node.registers.restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn free(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
     let (name, id) = subject(&uri)?;
-    node.registers().free(&caller, &name, &id).await?;
+    node.registers.free(&caller, &name, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }

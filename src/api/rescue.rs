@@ -13,16 +13,16 @@ use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::release;
+use ringfort_diagnostics::bundle::BundleView;
+use ringfort_diagnostics::crashes::view::CrashesView;
+use ringfort_diagnostics::rescue::Rescue;
+use ringfort_diagnostics::rescue::look::{Overview, State as How, Well};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::Route;
 use ringfort_http::{crashes, path, rescue};
 use ringfort_node::Node;
-use ringfort_node::diagnostics::bundle::BundleView;
-use ringfort_node::diagnostics::crashes::view::CrashesView;
-use ringfort_node::diagnostics::rescue::Rescue;
-use ringfort_node::diagnostics::rescue::look::{Overview, State as How, Well};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::crash::Report;
 
@@ -43,7 +43,7 @@ pub(crate) static ROUTES: Routes = Routes {
 
 /// `GET /v1/rescue` of a node that runs.
 pub async fn well(State(node): State<Node>) -> Json<Well> {
-    let who = node.who();
+    let who = &node.cluster.who;
     let release = release::own();
     std::future::ready(Json(Well { state: How::Well, node: who.node, name: who.name.clone(), release })).await
 }

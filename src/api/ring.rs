@@ -15,17 +15,17 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::id::NodeId;
+use ringfort_cluster::locate::KeyLocation;
+use ringfort_cluster::plan::PlansView;
+use ringfort_cluster::repair::view::Convergence;
+use ringfort_cluster::ring::RingView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path, query};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::cluster::locate::KeyLocation;
-use ringfort_node::cluster::plan::PlansView;
-use ringfort_node::cluster::repair::view::Convergence;
-use ringfort_node::cluster::ring::RingView;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 /// How long handoff is paused where nobody says: a busy hour.
 const HANDOFF_PAUSE: Duration = Duration::from_secs(3600);
@@ -158,12 +158,12 @@ struct CommitDocument {
 
 /// `GET /v1/ring`.
 pub async fn ring(State(node): State<Node>) -> Json<RingView> {
-    std::future::ready(Json(node.ring())).await
+    std::future::ready(Json(node.ring.view())).await
 }
 
 /// `GET /v1/convergence`.
 pub async fn convergence(State(node): State<Node>) -> Json<Convergence> {
-    std::future::ready(Json(node.convergence())).await
+    std::future::ready(Json(node.repair.convergence())).await
 }
 
 /// `POST /v1/ring/pause`.
@@ -176,19 +176,19 @@ pub async fn pause(
     let PauseDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    node.pause_handoff(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE)))).await?;
+    node.handoff.set_pause(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE)))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /v1/ring/resume`.
 pub async fn resume(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
-    node.pause_handoff(&caller, None).await?;
+    node.handoff.set_pause(&caller, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/plan`.
 pub async fn plans(State(node): State<Node>) -> Json<PlansView> {
-    std::future::ready(Json(node.plans())).await
+    std::future::ready(Json(node.ring.plans())).await
 }
 
 /// `POST /v1/plan`.
@@ -196,12 +196,12 @@ pub async fn stage_plan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<(StatusCode, Json<PlansView>), Problem> {
-    Ok((StatusCode::CREATED, Json(node.stage_plan(&caller).await?)))
+    Ok((StatusCode::CREATED, Json(node.ring.stage_plan(&caller).await?)))
 }
 
 /// `DELETE /v1/plan`.
 pub async fn clear_plan(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
-    node.clear_plan(&caller).await?;
+    node.ring.clear_plan(&caller).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -213,7 +213,7 @@ pub async fn commit_plan(
 ) -> Result<Json<Value>, Problem> {
     let (parts, body) = request.into_parts();
     let CommitDocument { version, accept_loss } = body::document(&node, &parts.headers, body).await?;
-    let layout = node.commit_plan(&caller, version, accept_loss).await?;
+    let layout = node.ring.commit_plan(&caller, version, accept_loss).await?;
     Ok(Json(json!({ "committed": version, "layout": layout })))
 }
 
@@ -221,7 +221,7 @@ pub async fn commit_plan(
 pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
     let (bucket, key) = path::bucket_and_key_of_where(uri.path())?;
     Query::parse(&uri, &[])?;
-    Ok(Json(node.key_location(&bucket, &key).await?))
+    Ok(Json(node.ring.key_location(&bucket, &key).await?))
 }
 
 fn describe_pause() -> Described {

@@ -15,15 +15,15 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
+use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::ReadOptions;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::documents::routes;
 use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::kv::key::Key;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
 
 /// The version of the table that answered.
 const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
@@ -142,7 +142,7 @@ async fn follow(
     let sent = uri.path().strip_prefix("/d").unwrap_or_default();
     let path = path::decode(sent)?;
     let no_table = || Problem::new(StatusCode::NOT_FOUND, "no_route", "this cluster has no routing table in force");
-    let (version, table) = node.documents().current_table().await?.ok_or_else(no_table)?;
+    let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
     let answer = async {
         match target(&table, &path, sent)? {
             Target::Redirect(url) => {
@@ -160,10 +160,7 @@ async fn follow(
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
-                kv::all(
-                    &node.keys().get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(kv::absent)?,
-                    &headers,
-                )
+                kv::all(&node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(kv::absent)?, &headers)
             }
         }
     };
@@ -191,9 +188,9 @@ async fn try_path(
     if !path.starts_with('/') {
         return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
     }
-    let version = node.documents().in_force(&caller, routes::NAME, documents::time_of(&query, "at")?).await?.version;
+    let version = node.documents.in_force(&caller, routes::NAME, documents::time_of(&query, "at")?).await?.version;
     let table = match version.as_ref().and_then(|version| version.content.as_ref()) {
-        Some(content) => node.documents().table_of(content).await?,
+        Some(content) => node.documents.table_of(content).await?,
         None => Table::default(),
     };
     let decoded = routes::decoded(path);

@@ -13,10 +13,9 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::settings::shared::{SettingView, SettingsView};
-use ringfort_node::settings::trial;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
 const ONE: &str = "/v1/settings/{name}";
 
@@ -75,12 +74,12 @@ struct Document {
 }
 
 async fn list(State(node): State<Node>) -> Json<SettingsView> {
-    Json(node.configuration().view().await)
+    Json(node.configuration.view().await)
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
-    node.control().catch_up_if_possible().await;
-    Ok(Json(node.configuration().view_of(&path::segment(uri.path(), 2)?).await?))
+    node.control.catch_up_if_possible().await;
+    Ok(Json(node.configuration.view_of(&path::segment(uri.path(), 2)?).await?))
 }
 
 async fn set(
@@ -115,9 +114,9 @@ async fn unset(
 
 async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<Value>, Problem> {
     let key = path::segment(uri.path(), 2)?;
-    let changed = node.configuration().set(caller, &[(&key, value)]).await?;
+    let changed = node.configuration.set(caller, &[(&key, value)]).await?;
     Ok(Json(
-        json!({ "setting": node.configuration().view_of(&key).await?, "dropped_password": changed.dropped_password }),
+        json!({ "setting": node.configuration.view_of(&key).await?, "dropped_password": changed.dropped_password }),
     ))
 }
 
@@ -126,7 +125,7 @@ async fn test(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<Value>, Problem> {
-    let machines = Box::pin(trial::on_all(&node, &caller, &path::segment(uri.path(), 2)?)).await?;
+    let machines = Box::pin(node.trials.on_all(&caller, &path::segment(uri.path(), 2)?)).await?;
     Ok(Json(json!({ "ok": machines.iter().all(|trial| trial.ok), "machines": machines })))
 }
 

@@ -7,9 +7,9 @@ use axum::routing;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_diagnostics::shared::SharedView;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::shared::SharedView;
 use ringfort_proto::access::scope::Need;
 
 pub(crate) static ROUTES: Routes = Routes {
@@ -28,7 +28,7 @@ pub(crate) static ROUTES: Routes = Routes {
 
 /// `GET /v1/shared`.
 pub async fn shared(State(node): State<Node>) -> Json<SharedView> {
-    std::future::ready(Json(node.shared())).await
+    std::future::ready(Json(node.shared_state.view())).await
 }
 
 const SCHEMAS: &str = r#"

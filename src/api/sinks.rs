@@ -15,6 +15,8 @@ use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::time;
+use ringfort_features::sinks::view::{Affected, IdsView, ParkedView, Refusal, SinkView};
+use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -22,10 +24,8 @@ use ringfort_http::route::Route;
 use ringfort_http::sinks::{check_data, span};
 use ringfort_http::{body, long_poll, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::sinks::view::{Affected, IdsView, ParkedView, Refusal, SinkView};
-use ringfort_node::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 mod described;
 
@@ -227,7 +227,7 @@ fn one_of(choices: &str) -> Problem {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    Json(json!({ "sinks": node.sinks().views(may_define(&caller)).await }))
+    Json(json!({ "sinks": node.sinks.views(may_define(&caller)).await }))
 }
 
 async fn show(
@@ -235,7 +235,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
-    Ok(Json(node.sinks().view(&name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(node.sinks.view(&name(&uri)?, may_define(&caller)).await?))
 }
 
 async fn define(
@@ -246,9 +246,9 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<WithSecret>), Problem> {
     let (name, document) = (name(&uri)?, body::document(&node, &headers, body).await?);
-    let defined = node.sinks().put(&caller, &name, document).await?;
+    let defined = node.sinks.put(&caller, &name, document).await?;
     let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(WithSecret { sink: node.sinks().view(&name, true).await?, secret: defined.secret })))
+    Ok((status, Json(WithSecret { sink: node.sinks.view(&name, true).await?, secret: defined.secret })))
 }
 
 async fn remove(
@@ -263,7 +263,7 @@ async fn remove(
     };
     let name = name(&uri)?;
     check_data(&node, &caller, &name).await?;
-    node.sinks().act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
+    node.sinks.act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -278,8 +278,8 @@ async fn act(
         "resume" => SinkAction::Resume,
         _ => check_data(&node, &caller, &name).await.map(|()| SinkAction::Copy)?,
     };
-    node.sinks().act(&caller, &name, action).await?;
-    Ok(Json(node.sinks().view(&name, may_define(&caller)).await?))
+    node.sinks.act(&caller, &name, action).await?;
+    Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
 }
 
 async fn next(
@@ -293,32 +293,32 @@ async fn next(
     let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
     let lease =
         Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
-    let now = node.sinks().next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
+    let now = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
     let wait = wait.filter(|_| now.batch.is_none());
     let now = Json(now).into_response();
     let Some(wait) = wait else { return Ok(now) };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
-        Ok(Json(node.sinks().next(&caller, &name, Pull { limit, wait, lease }).await?).into_response())
+        Ok(Json(node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?).into_response())
     }))
 }
 
 async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
     let (name, Confirmation { batch, refused }) = (name(&uri)?, with_ids(&node, &headers, body).await?);
-    node.sinks().done(&name, &batch, refused.unwrap_or_default()).await?;
+    node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<Value>, Problem> {
     let (name, query) = (name(&uri)?, Query::parse(&uri, &["from", "to"])?);
     let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, time::wall_ms())?;
-    Ok(Json(json!({ "hours": node.sinks().balance(&name, from_ms, to_ms).await? })))
+    Ok(Json(json!({ "hours": node.sinks.balance(&name, from_ms, to_ms).await? })))
 }
 
 async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let (name, query) = (name(&uri)?, Query::parse(&uri, &["hour", "after", "limit"])?);
     let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
     let (hour, limit) = (query.text("hour")?.ok_or_else(missing)?, limit(&query, IDS_PAGE, IDS_PAGE_MAX)?);
-    Ok(Json(node.sinks().ids(&name, hour, query.text("after")?, limit).await?))
+    Ok(Json(node.sinks.ids(&name, hour, query.text("after")?, limit).await?))
 }
 
 async fn resend(
@@ -338,14 +338,14 @@ async fn resend(
         }
         Resend { .. } => return Err(one_of("`ids`, or `from` and perhaps `to`")),
     };
-    Ok(Json(node.sinks().order(&caller, &name, Order::Resend, selection).await?))
+    Ok(Json(node.sinks.order(&caller, &name, Order::Resend, selection).await?))
 }
 
 /// A page of events, and the `after` of the next one.
 async fn page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
     let query = Query::parse(uri, &["after", "limit"])?;
     let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
-    let events = node.sinks().list(&name(uri)?, listing, query.text("after")?, limit).await?;
+    let events = node.sinks.list(&name(uri)?, listing, query.text("after")?, limit).await?;
     let next = events.last().filter(|_| events.len() == limit).map(|last| last.id.clone());
     Ok((events, next))
 }
@@ -367,7 +367,7 @@ async fn park(
 ) -> Result<Json<Affected>, Problem> {
     let name = name(&uri)?;
     let Ids { ids } = with_ids(&node, &headers, body).await?;
-    Ok(Json(node.sinks().order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
+    Ok(Json(node.sinks.order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
 }
 
 /// Retries or drops parked events.
@@ -388,5 +388,5 @@ async fn settle(
         ParkedChoice { ids: None, all: true } => Selection::All,
         ParkedChoice { .. } => return Err(one_of("`ids` or `\"all\": true`")),
     };
-    Ok(Json(node.sinks().order(&caller, &name, order, selection).await?))
+    Ok(Json(node.sinks.order(&caller, &name, order, selection).await?))
 }

@@ -9,15 +9,15 @@ use serde_json::json;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_features::site::view::{Comparison, Invited, SiteView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
-use ringfort_http::{body, gate};
+use ringfort_http::{body, peer};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::site::view::{Comparison, Invited, SiteView};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;
+use ringfort_runtime::caller::Caller;
 
 const SITE: describe::Answer = (200, "The link and the open invite", Content::Json("Site"));
 const NO_LINK: describe::Answer = (404, "There is no second site", Content::Problem);
@@ -120,7 +120,7 @@ fn without(status: u16, mut described: Described) -> Described {
 }
 
 async fn show(State(node): State<Node>) -> Json<SiteView> {
-    Json(node.site().view().await)
+    Json(node.site.view().await)
 }
 
 async fn remove(
@@ -133,7 +133,7 @@ async fn remove(
         Some("true") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`accept_loss` is true or false")),
     };
-    node.site().remove(&caller, accept_loss).await?;
+    node.site.remove(&caller, accept_loss).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -144,7 +144,7 @@ async fn invite(
     body: Body,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
     let asked = body::document(&node, &headers, body).await?;
-    Ok((StatusCode::CREATED, Json(node.site().invite(&caller, asked, node.authority()).await?)))
+    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, asked, &node.authority).await?)))
 }
 
 async fn link(
@@ -153,17 +153,17 @@ async fn link(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    node.site().link(&caller, body::document(&node, &headers, body).await?).await?;
-    Ok((StatusCode::CREATED, Json(node.site().view().await)))
+    node.site.link(&caller, body::document(&node, &headers, body).await?).await?;
+    Ok((StatusCode::CREATED, Json(node.site.view().await)))
 }
 
 async fn copy(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<SiteView>, Problem> {
-    node.site().copy(&caller).await?;
-    Ok(Json(node.site().view().await))
+    node.site.copy(&caller).await?;
+    Ok(Json(node.site.view().await))
 }
 
 async fn compare(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Comparison>, Problem> {
-    Ok(Json(node.site().compare(&caller).await?))
+    Ok(Json(node.site.compare(&caller).await?))
 }
 
 async fn answer(
@@ -173,7 +173,7 @@ async fn answer(
     body: Body,
 ) -> Result<Response, Problem> {
     let call = body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
-    let reply = node.site().answer(gate::bearer(&headers).unwrap_or_default(), caller.from, &call.bytes).await?;
+    let reply = node.site.answer(peer::bearer(&headers).unwrap_or_default(), caller.from, &call.bytes).await?;
     Ok(([(header::CONTENT_TYPE, BYTES)], reply).into_response())
 }
 

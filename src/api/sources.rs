@@ -10,15 +10,15 @@ use serde_json::{Value, json};
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_features::sources::may_define;
+use ringfort_features::sources::view::SourceView;
+use ringfort_features::tasks::TaskAction;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::sources::may_define;
-use ringfort_node::sources::view::SourceView;
-use ringfort_node::tasks::TaskAction;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 const SOURCE: describe::Answer = (200, "The source", Content::Json("Source"));
 
@@ -105,7 +105,7 @@ fn name(uri: &Uri) -> Result<String, Problem> {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    std::future::ready(Json(json!({ "sources": node.sources().views(1, may_define(&caller)) }))).await
+    std::future::ready(Json(json!({ "sources": node.sources.views(1, may_define(&caller)) }))).await
 }
 
 async fn show(
@@ -113,7 +113,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
-    Ok(Json(node.sources().view(&name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(node.sources.view(&name(&uri)?, may_define(&caller)).await?))
 }
 
 async fn define(
@@ -124,8 +124,8 @@ async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
     let (name, document) = (name(&uri)?, body::document(&node, &headers, body).await?);
-    let status = if node.sources().put(&caller, &name, document).await? { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(node.sources().view(&name, true).await?)))
+    let status = if node.sources.put(&caller, &name, document).await? { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(node.sources.view(&name, true).await?)))
 }
 
 async fn remove(
@@ -133,7 +133,7 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.sources().act(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    node.sources.act(&caller, &name(&uri)?, TaskAction::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -143,8 +143,8 @@ async fn act(
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
     let name = name(&uri)?;
-    node.sources().act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
-    Ok(Json(node.sources().view(&name, may_define(&caller)).await?))
+    node.sources.act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 
 async fn approve(
@@ -155,8 +155,8 @@ async fn approve(
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
     let (name, Approval { sha256 }) = (name(&uri)?, body::document(&node, &headers, body).await?);
-    node.sources().approve(&caller, &name, &sha256).await?;
-    Ok(Json(node.sources().view(&name, true).await?))
+    node.sources.approve(&caller, &name, &sha256).await?;
+    Ok(Json(node.sources.view(&name, true).await?))
 }
 
 fn describe_action() -> Described {

@@ -9,12 +9,12 @@ use axum::routing;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_cluster::durability::LossView;
+use ringfort_diagnostics::doctor::Examination;
+use ringfort_diagnostics::status::Status;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::cluster::durability::LossView;
-use ringfort_node::diagnostics::doctor::Examination;
-use ringfort_node::diagnostics::status::Status;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::part::Drain;
 
@@ -69,13 +69,13 @@ pub async fn healthz() -> &'static str {
 
 /// `GET /readyz`: the node takes requests.
 pub async fn readyz(State(node): State<Node>) -> Response {
-    let answer = if node.is_draining() {
+    let answer = if node.stopping.has_begun() {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", "this node is stopping; use another").into_response()
-    } else if let Some(Drain { reason, .. }) = node.cluster().diverted() {
+    } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {
         let detail = format!("this node is drained ({reason}); it answers, but use another");
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", detail).into_response()
-    } else if !node.cluster().is_serving() || !node.has_met() {
-        let detail = match node.loss() {
+    } else if !node.cluster.is_serving() || !node.cluster.has_met() {
+        let detail = match node.durability.loss() {
             Some(LossView { why: Some(why), merged, partitions }) => format!(
                 "this node gets back what it lost ({why}): {merged} of {partitions} partitions are merged; use another"
             ),
@@ -85,7 +85,7 @@ pub async fn readyz(State(node): State<Node>) -> Response {
             None => "this node has not caught up with its cluster; use another".to_owned(),
         };
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "recovering", detail).into_response()
-    } else if let missing = node.misses()
+    } else if let missing = node.cluster.misses()
         && !missing.is_empty()
     {
         let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
@@ -102,19 +102,19 @@ pub async fn readyz(State(node): State<Node>) -> Response {
 
 /// `GET /metrics`.
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let text = node.metrics();
+    let text = node.status.metrics();
     std::future::ready(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
         .await
 }
 
 /// `GET /v1/status`.
 pub async fn status(State(node): State<Node>) -> Json<Status> {
-    std::future::ready(Json(node.status())).await
+    std::future::ready(Json(node.status.view())).await
 }
 
 /// `GET /v1/doctor`.
 pub async fn doctor(State(node): State<Node>) -> Result<Json<Examination>, Problem> {
-    Ok(Json(node.examine().await?))
+    Ok(Json(node.doctor.examine().await?))
 }
 
 const SCHEMAS: &str = r#"

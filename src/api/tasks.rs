@@ -17,17 +17,15 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
 use ringfort_base::rng;
+use ringfort_features::tasks::TaskAction;
+use ringfort_features::tasks::ledger::RunsView;
+use ringfort_features::tasks::view::TaskView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::tasks::TaskAction;
-use ringfort_node::tasks::ledger::RunsView;
-use ringfort_node::tasks::view::TaskView;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::duration_ms;
@@ -35,6 +33,8 @@ use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 /// The longest `wait` of a worker: proxies end quiet requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
@@ -194,7 +194,7 @@ fn lease(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<Value
 
 /// `GET /v1/tasks`.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Value> {
-    std::future::ready(Json(json!({ "tasks": node.tasks().views(caller.may(Need::Operate)) }))).await
+    std::future::ready(Json(json!({ "tasks": node.tasks.views(caller.may(Need::Operate)) }))).await
 }
 
 /// `GET /v1/tasks/{name}`.
@@ -203,7 +203,7 @@ pub async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
-    Ok(Json(node.tasks().view(&name(&uri)?, caller.may(Need::Operate)).await?))
+    Ok(Json(node.tasks.view(&name(&uri)?, caller.may(Need::Operate)).await?))
 }
 
 /// `PUT /v1/tasks/{name}`.
@@ -215,8 +215,8 @@ pub async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let name = name(&uri)?;
-    let is_new = node.tasks().put(&caller, &name, &body::document(&node, &headers, body).await?).await?;
-    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.tasks().view(&name, true).await?)))
+    let is_new = node.tasks.put(&caller, &name, &body::document(&node, &headers, body).await?).await?;
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.tasks.view(&name, true).await?)))
 }
 
 /// `DELETE /v1/tasks/{name}`.
@@ -225,7 +225,7 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.tasks().act(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    node.tasks.act(&caller, &name(&uri)?, TaskAction::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -236,8 +236,8 @@ pub async fn act(
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name(&uri)?;
-    node.tasks().act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
-    Ok(Json(node.tasks().view(&name, true).await?))
+    node.tasks.act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    Ok(Json(node.tasks.view(&name, true).await?))
 }
 
 /// `GET /v1/tasks/{name}/runs`.
@@ -247,7 +247,7 @@ pub async fn runs(State(node): State<Node>, uri: Uri) -> Result<Json<RunsView>, 
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
     }
-    Ok(Json(node.tasks().runs(&name(&uri)?, query.text("before")?, limit).await?))
+    Ok(Json(node.tasks.runs(&name(&uri)?, query.text("before")?, limit).await?))
 }
 
 /// `POST /v1/tasks/{name}/take`.
@@ -260,14 +260,14 @@ pub async fn take(
     let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
     match query.text("create")? {
-        Some("always") => node.tasks().ensure_always(&caller, &name).await?,
+        Some("always") => node.tasks.ensure_always(&caller, &name).await?,
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
     let taken = tokio::select! {
         biased;
-        error = node.access_lost(&caller) => return Err(error.into()),
-        taken = node.tasks().take(&name, life, Duration::from_millis(wait_ms)) => taken?,
+        error = node.control.access_lost(&caller) => return Err(error.into()),
+        taken = node.tasks.take(&name, life, Duration::from_millis(wait_ms)) => taken?,
     };
     Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease(taken).into_response()))
 }
@@ -275,7 +275,7 @@ pub async fn take(
 /// `POST /v1/tasks/{name}/beat`.
 pub async fn beat(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<Json<Value>, Problem> {
     let Beat { fence } = body::document(&node, &headers, body).await?;
-    Ok(lease(node.tasks().beat(&name(&uri)?, fence).await?))
+    Ok(lease(node.tasks.beat(&name(&uri)?, fence).await?))
 }
 
 /// `POST /v1/tasks/{name}/done`.
@@ -283,13 +283,13 @@ pub async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: 
     let Report { fence, outcome, note } = body::document(&node, &headers, body).await?;
     let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].into_iter().find(|known| known.name() == outcome);
     let outcome = outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
-    node.tasks().end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
+    node.tasks.end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/programs`.
 pub async fn programs(State(node): State<Node>) -> Result<Json<Value>, Problem> {
-    Ok(Json(json!({ "programs": node.tasks().programs().await? })))
+    Ok(Json(json!({ "programs": node.tasks.programs().await? })))
 }
 
 /// `PUT /v1/programs/{name}`.
@@ -317,7 +317,7 @@ pub async fn beat_program(
         return Err(TaskError::invalid("url", format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes")).into());
     }
     let text = life.to_string();
-    let (good_for_ms, fences) = node.tasks().beat_program(life, url, is_new).await?;
+    let (good_for_ms, fences) = node.tasks.beat_program(life, url, is_new).await?;
     Ok(Json(json!({ "life": text, "good_for_ms": good_for_ms, "fences": fences })))
 }
 

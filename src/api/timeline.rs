@@ -12,12 +12,12 @@ use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
+use ringfort_diagnostics::alarms::AllAlarms;
+use ringfort_diagnostics::timeline::{Filter, TimelineView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::alarms::AllAlarms;
-use ringfort_node::diagnostics::timeline::{Filter, TimelineView};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::event::KINDS;
 use ringfort_proto::diagnostics::event::Kind;
@@ -43,7 +43,7 @@ pub(crate) static ROUTES: Routes = Routes {
 
 /// `GET /v1/alarms`.
 pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
-    Json(node.alarms_of_all().await)
+    Json(node.alarms.of_all().await)
 }
 
 /// `GET /v1/timeline?since=&until=&node=&kind=&limit=`.
@@ -66,7 +66,7 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
         kind,
         limit,
     };
-    Ok(Json(node.timeline(&filter).await))
+    Ok(Json(node.timeline.view(&filter).await))
 }
 
 fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {

@@ -16,14 +16,14 @@ use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
+use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::telemetry::Operation;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::Receipt;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::watch::topic;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::Operation;
 
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 
@@ -69,12 +69,12 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let name = match parts.headers.get(kv::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
         Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
-        None => node.topics().next_name().await?,
+        None => node.topics.next_name().await?,
     };
     let (key, action) =
         (format!("{prefix}{name}"), Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None });
     let receipt =
-        node.keys().put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
+        node.keys.put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
     Ok((StatusCode::CREATED, Json(Appended { key, receipt })).into_response())
 }
 

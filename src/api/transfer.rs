@@ -15,21 +15,21 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::limits::KEY_BYTES_MAX;
+use ringfort_features::export::Form;
+use ringfort_features::export::table::CsvStyle;
+use ringfort_features::import::ImportOptions;
+use ringfort_features::import::rows::{Format, Shape};
+use ringfort_features::import::text::Encoding;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::{body, lines, path};
+use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::drill;
-use ringfort_node::kv::export::Form;
-use ringfort_node::kv::export::table::CsvStyle;
-use ringfort_node::kv::import::ImportOptions;
-use ringfort_node::kv::import::row_write::ExistingRow;
-use ringfort_node::kv::import::rows::{Format, Shape};
-use ringfort_node::kv::import::text::Encoding;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::drill;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -108,7 +108,7 @@ pub async fn import(
         skip_lines: skip_lines(&query)?,
     };
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
-    let import = node.imports().begin(&caller, &name, ImportOptions { shape, existing }, body).await?;
+    let import = node.imports.begin(&caller, &name, ImportOptions { shape, existing }, body).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| import.run(to)));
     }
@@ -187,7 +187,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         Some(Format::Ndjson) | None => Form::Ndjson,
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let pieces = node.keys().export(&name, prefix, form).await?;
+    let pieces = node.exports.export(&name, prefix, form).await?;
     let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| {
         let piece = pieces.recv().await?;
         drill::meet_body();

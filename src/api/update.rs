@@ -9,17 +9,17 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
+use ringfort_admin::update::Order;
+use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
 use ringfort_http::{body, path};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::update::Order;
-use ringfort_node::update::download::Channel;
-use ringfort_node::update::view::UpdateView;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::vendor::Channel;
 
 pub(crate) static ROUTES: Routes = Routes {
     endpoints: &[
@@ -71,7 +71,7 @@ pub(crate) static ROUTES: Routes = Routes {
 
 /// `GET /v1/update`.
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
-    std::future::ready(Json(node.update_view())).await
+    std::future::ready(Json(node.updates.view())).await
 }
 
 /// `POST /v1/update?wait=`: a signed release.
@@ -82,7 +82,7 @@ pub async fn apply(
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
     let waits = Query::parse(&parts.uri, &["wait"])?.text("wait")?.is_some_and(|wait| wait != "false");
-    let offered = node.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
+    let offered = node.updates.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
 
@@ -96,13 +96,13 @@ pub async fn order(
     if name == "fetch" {
         let asked = Query::parse(&uri, &["pre_releases"])?.text("pre_releases")?.is_some_and(|asked| asked != "false");
         let channel = if asked { Channel::PreReleases } else { Channel::Stable };
-        let offered = node.fetch_release(&caller, channel, false).await?;
-        return Ok(Json(offered.unwrap_or_else(|| node.update_view())));
+        let offered = node.updates.fetch_release(&caller, channel, false).await?;
+        return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
     }
     let known =
         "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
     let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", known))?;
-    Ok(Json(node.order_update(&caller, order).await?))
+    Ok(Json(node.updates.order(&caller, order).await?))
 }
 
 fn describe_release() -> Described {

@@ -10,15 +10,16 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
+use ringfort_admin::access::certificate;
+use ringfort_admin::access::certificate::{CertificateOptions, Files, ServerCertificate};
 use ringfort_base::time;
 use ringfort_cli::place::RunArguments;
 use ringfort_config::Config;
 use ringfort_http::tls::Tls;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::access::certificate;
-use ringfort_node::access::certificate::{CertificateOptions, CertificateView, Files, ServerCertificate};
-use ringfort_node::settings::{Machine, Reload, ReloadRequest, Reloaded};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::certificate::CertificateView;
+use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
 
 /// How often it is looked at whether the server certificate still fits: an address by DHCP is shown soon after.
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -108,7 +109,7 @@ impl Live {
             Reload::Certificate => {
                 let shown = block_in_place(|| self.certificate_for(&self.in_force))?;
                 self.show(shown)?;
-                self.node.configuration().change_machine(|machine| machine.certificate.clone_from(&self.certificate));
+                self.node.configuration.change_machine(|machine| machine.certificate.clone_from(&self.certificate));
             }
             Reload::Check => block_in_place(|| {
                 let read = self.arguments.read().map_err(|error| error.to_string())?;
@@ -125,7 +126,7 @@ impl Live {
     }
 
     fn note_refused(&self, reason: String) {
-        self.node.configuration().change_machine(|machine| machine.refused = Some(reason));
+        self.node.configuration.change_machine(|machine| machine.refused = Some(reason));
     }
 
     /// Reads everything anew. May wait for a disk.
@@ -150,7 +151,7 @@ impl Live {
         let (changed, changes) = (self.in_force.differing(&next), self.in_force.changes_to(&next));
         let needs_restart = next.differing(&read);
         (self.set_log)(next.log());
-        self.node.disk().set_reserve(next.disk_reserve());
+        self.node.disk.set_reserve(next.disk_reserve());
         (self.in_force, self.read) = (next, read);
         self.note();
         Ok(Reloaded { changed, changes, needs_restart, certificate_changed, warnings: self.warnings() })
@@ -175,14 +176,14 @@ impl Live {
         if !speaks_tls && wanted.files.is_none() {
             return Ok(None);
         }
-        let shown = self.node.certificate(&wanted).map_err(|error| error.to_string())?;
+        let shown = self.node.certificates.choose(&wanted).map_err(|error| error.to_string())?;
         Ok(speaks_tls.then_some(shown))
     }
 
     /// A reload by signal: its outcome is in the log, and in the audit where something was done.
     async fn reload_for_owner(&mut self) {
         let Ok(done) = self.reload() else { return };
-        if let Err(error) = self.node.audit_reload(&Caller::local(), &done).await {
+        if let Err(error) = self.node.reloads.audit_reload(&Caller::local(), &done).await {
             tracing::error!(%error, "the reload is not in the audit");
         }
     }
@@ -194,7 +195,7 @@ impl Live {
             tracing::error!("{reason}; devices that check it do not connect");
             return Ok(Some(shown));
         }
-        let shown = self.node.last_issued().ok_or_else(|| reason.clone())?;
+        let shown = self.node.certificates.last_issued().ok_or_else(|| reason.clone())?;
         tracing::error!("the server certificate is not renewed: {reason}; the one of before is shown");
         Ok(Some(shown))
     }
@@ -221,7 +222,7 @@ impl Live {
     fn note(&self) {
         let (in_force, read, certificate) = (self.in_force.clone(), self.read.clone(), self.certificate.clone());
         self.node
-            .configuration()
+            .configuration
             .change_machine(|machine| *machine = Machine { in_force, read, certificate, refused: None });
     }
 }

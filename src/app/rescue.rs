@@ -5,28 +5,28 @@ use std::pin::pin;
 use std::time::Duration;
 use std::{io, thread};
 
-use ringfort_node::diagnostics::support;
+use ringfort_runtime::settings::support;
 use tokio::runtime;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::app::Signals;
+use ringfort_admin::access::certificate;
+use ringfort_admin::access::certificate::Files;
 use ringfort_api::rescue as documents;
 use ringfort_base::exit::Exit;
 use ringfort_base::pulse;
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
 use ringfort_console::rescue as pages;
+use ringfort_diagnostics::logs::Logs;
+use ringfort_diagnostics::rescue::{AGAIN, Rescue, RescueOptions};
+use ringfort_diagnostics::supervisor;
 use ringfort_http::server::Listeners;
 use ringfort_http::tls::Tls;
 use ringfort_http::{rescue as front, server};
-use ringfort_node::access::certificate;
-use ringfort_node::access::certificate::Files;
-use ringfort_node::diagnostics::logs::Logs;
-use ringfort_node::diagnostics::rescue::{AGAIN, Rescue, RescueOptions};
-use ringfort_node::diagnostics::supervisor;
-use ringfort_node::worker;
 use ringfort_proto::diagnostics::rescue::RescueHandover;
+use ringfort_runtime::worker;
 
 /// Threads that may wait for a disk at once.
 const THREADS: usize = 4;

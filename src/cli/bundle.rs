@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_node::diagnostics::bundle::sealed;
+use ringfort_diagnostics::bundle::sealed;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 

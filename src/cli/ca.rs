@@ -16,7 +16,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
-use ringfort_node::access::certificate;
+use ringfort_runtime::certificate;
 
 /// `ringfort ca`.
 #[derive(Args, Debug)]

@@ -26,7 +26,7 @@ use crate::trust::Trust;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_net::resolve;
-use ringfort_node::worker;
+use ringfort_runtime::worker;
 
 /// How long a connection may take; a node on the same site answers in milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::user_file;
-use ringfort_node::cluster::members::state_for_people;
+use ringfort_cluster::members::state_for_people;
 
 /// `ringfort members`.
 #[derive(Args, Debug)]

@@ -33,7 +33,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{program, time};
 use ringfort_config as config;
-use ringfort_node::diagnostics::supervisor;
+use ringfort_diagnostics::supervisor;
 use ringfort_store::data_dir;
 
 mod log;

@@ -11,8 +11,8 @@ use crate::output;
 use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
-use ringfort_node::diagnostics::doctor::offline::OfflineError;
-use ringfort_node::diagnostics::doctor::{Examination, Verdict, offline};
+use ringfort_diagnostics::doctor::offline::OfflineError;
+use ringfort_diagnostics::doctor::{Examination, Verdict, offline};
 
 /// `ringfort doctor`.
 #[derive(Args, Debug)]

@@ -12,7 +12,7 @@ use crate::tasks::{print_table, text};
 use crate::transfer::with_query;
 use crate::{output, secret};
 use ringfort_base::compressed;
-use ringfort_node::documents::view::{DocumentView, VersionView};
+use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_proto::documents::routes;
 
 const ROUTES: &str = "/v1/routes";

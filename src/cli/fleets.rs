@@ -14,9 +14,9 @@ use crate::{output, prompt, secret};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{size, time, user_file};
-use ringfort_node::fleets::jwt::Factory;
-use ringfort_node::fleets::keys;
-use ringfort_node::fleets::manage::{DeviceView, Document, FleetView};
+use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::keys;
+use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_proto::access::fleet::check_id;
 
 /// The longest ids, each byte escaped, fit into one request.

@@ -13,7 +13,7 @@ use crate::{output, secret};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
-use ringfort_node::cluster::restart;
+use ringfort_cluster::restart;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// A stop waits for open requests, and a start replays the journal.

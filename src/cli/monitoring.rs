@@ -7,8 +7,8 @@ use crate::client::Client;
 use crate::output;
 use crate::output::Done;
 use crate::tasks::{cell, print_table, text};
-use ringfort_node::access::refusals::table::RefusalView;
-use ringfort_node::diagnostics::availability::OutageView;
+use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_diagnostics::availability::OutageView;
 use ringfort_proto::diagnostics::event::lasting;
 
 /// # Errors

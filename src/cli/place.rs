@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
+use ringfort_admin::access::certificate;
+use ringfort_admin::access::certificate::Files;
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
 use ringfort_base::{file, time};
 use ringfort_config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
-use ringfort_node::access::certificate;
-use ringfort_node::access::certificate::Files;
 use ringfort_proto::cluster::invite::JoinToken;
 
 /// Options that say where a node is and how it runs.

@@ -9,7 +9,7 @@ use crate::output;
 use crate::output::Done;
 use crate::tasks::{print_table, text};
 use crate::transfer::with_query;
-use ringfort_node::presence::view::Present;
+use ringfort_features::presence::view::Present;
 
 #[derive(Subcommand, Debug)]
 pub enum PresenceCommand {

@@ -6,10 +6,10 @@ use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use crate::{output, prompt};
 use ringfort_base::exit::Exit;
-use ringfort_node::cluster::recover;
-use ringfort_node::cluster::recover::{Outcome, Survey};
-use ringfort_node::diagnostics::doctor::offline;
-use ringfort_node::diagnostics::doctor::offline::OfflineError;
+use ringfort_diagnostics::doctor::offline;
+use ringfort_diagnostics::doctor::offline::OfflineError;
+use ringfort_diagnostics::recover;
+use ringfort_diagnostics::recover::{Outcome, Survey};
 
 /// `ringfort recover`.
 #[derive(Subcommand, Debug)]

@@ -10,7 +10,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{print_table, read, text};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
-use ringfort_node::register::{IdView, RefusedView};
+use ringfort_features::register::{IdView, RefusedView};
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {

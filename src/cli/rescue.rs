@@ -12,7 +12,7 @@ use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
-use ringfort_node::diagnostics::rescue::look::DataLocation;
+use ringfort_diagnostics::rescue::look::DataLocation;
 use ringfort_store::data_dir;
 
 /// `ringfort rescue`.

@@ -12,10 +12,10 @@ use crate::output::{Done, Failure};
 use crate::{output, prompt, secret, tasks};
 use ringfort_base::exit::Exit;
 use ringfort_config::shared;
-use ringfort_node::settings::shared::Lock;
-use ringfort_node::settings::trial::Trial;
-use ringfort_node::update::keys;
+use ringfort_diagnostics::trial::Trial;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
+use ringfort_runtime::settings::release_keys;
+use ringfort_runtime::settings::shared::Lock;
 
 #[derive(Subcommand, Debug)]
 pub enum SettingCommand {
@@ -131,7 +131,7 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         }
     };
     // The service may not be allowed to read the owner's files.
-    if key == "update_keys" { keys::inline(&value).map_err(bad) } else { Ok(value) }
+    if key == "update_keys" { release_keys::inline(&value).map_err(bad) } else { Ok(value) }
 }
 
 fn print_change(answer: &Value) -> Done {

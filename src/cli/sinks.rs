@@ -12,7 +12,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{cell, print_table, read, text};
 use crate::{output, secret};
 use ringfort_base::exit::Exit;
-use ringfort_node::sinks::view::{Affected, SinkView};
+use ringfort_features::sinks::view::{Affected, SinkView};
 
 mod balance;
 mod ids;

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::output::{self, Done, Failure};
 use crate::tasks::{read, text};
 use ringfort_base::exit::Exit;
-use ringfort_node::site::view::{Backlog, Comparison, Invited, SiteView};
+use ringfort_features::site::view::{Backlog, Comparison, Invited, SiteView};
 
 const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
 

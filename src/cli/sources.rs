@@ -11,7 +11,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{cell, print_table, read, text};
 use crate::{output, secret};
 use ringfort_base::exit::Exit;
-use ringfort_node::sources::view::{SourceRunView, SourceView};
+use ringfort_features::sources::view::{SourceRunView, SourceView};
 use ringfort_proto::sources::state::Counts;
 
 #[derive(Subcommand, Debug)]

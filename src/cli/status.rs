@@ -12,11 +12,11 @@ use crate::output::Done;
 use crate::place::RunArguments;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::{release, time};
-use ringfort_node::cluster::members::state_for_people;
-use ringfort_node::diagnostics::status::{COMMIT, LINKED, TARGET};
+use ringfort_cluster::members::state_for_people;
 use ringfort_proto::diagnostics::alarm::code::Code;
 use ringfort_proto::diagnostics::event::lasting;
 use ringfort_proto::diagnostics::logline::text;
+use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.
 const VERSION_PATIENCE: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@ use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
 use crate::{output, transfer};
 use ringfort_base::exit::Exit;
-use ringfort_node::tasks::view::{ProgramView, RunView, TaskView};
+use ringfort_features::tasks::view::{ProgramView, RunView, TaskView};
 
 #[derive(Subcommand, Debug)]
 pub enum TaskCommand {

@@ -24,8 +24,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
-use ringfort_node::kv::export::table::as_formula;
-use ringfort_node::kv::import::rows::Format;
+use ringfort_features::export::table::as_formula;
+use ringfort_features::import::rows::Format;
 
 pub mod source;
 

@@ -14,9 +14,9 @@ use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use ringfort_base::exit::Exit;
 use ringfort_base::{release, user_file};
-use ringfort_node::error::NodeError;
-use ringfort_node::update::download::{Channel, Vendor};
-use ringfort_node::worker;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::vendor::{Channel, Vendor};
+use ringfort_runtime::worker;
 
 /// How often the machines are asked how far they are.
 const TICK: Duration = Duration::from_secs(1);

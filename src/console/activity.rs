@@ -10,10 +10,10 @@ use crate::crashes::Group;
 use crate::logs::Row;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{alarms, crashes, logs, page, show};
+use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::timeline::{EntryView, Filter};
 use ringfort_proto::diagnostics::logline::text;
 
 /// The page.
@@ -113,11 +113,11 @@ pub async fn live(node: &Node, search: Search) -> Live {
 }
 
 async fn view(node: &Node, search: Search) -> View {
-    let names = node.node_names();
+    let names = node.control.node_names();
     // Without a word to look for, only what somebody should know of the log.
     let level = if search.text.is_empty() { "warn" } else { "" };
     let (wrong, changes, lines, crashes) =
-        tokio::join!(node.alarms_of_all(), changes(node, &search), lines(node, &search, level), found(node, &search));
+        tokio::join!(node.alarms.of_all(), changes(node, &search), lines(node, &search, level), found(node, &search));
     let wrong = if search.text.is_empty() { alarms::of_all(&wrong.alarms, &names) } else { Vec::new() };
     View { wrong, changes, lines, crashes, search, names }
 }
@@ -126,7 +126,7 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let since_ms = Filter::instant(&search.since).unwrap_or_default();
     let filter = Filter { since_ms, node: search.node.map(ringfort_base::id::NodeId), ..Filter::default() };
     let wanted = search.text.to_lowercase();
-    let mut entries = node.timeline(&filter).await.entries;
+    let mut entries = node.timeline.view(&filter).await.entries;
     entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));
     if wanted.is_empty() {
         crate::inside::timeline::fold_alarms(&mut entries);

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::show::Prose;
 use ringfort_base::id::NodeId;
-use ringfort_node::diagnostics::alarms::ReportedAlarm;
+use ringfort_diagnostics::alarms::ReportedAlarm;
 use ringfort_proto::diagnostics::alarm::Alarm;
 use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
 

@@ -7,11 +7,11 @@ use axum::http::Uri;
 
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::{crashes, path};
 use ringfort_node::Node;
-use ringfort_node::diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use ringfort_proto::diagnostics::crash::{Kind, Report};
 use ringfort_proto::diagnostics::logline::text;
 
@@ -97,7 +97,7 @@ pub(super) async fn groups(node: &Node, query: &Query) -> Vec<Group> {
 }
 
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
-    View::of(query, async |meant| Ok(node.crashes_of(&meant).await)).await
+    View::of(query, async |meant| Ok(node.crash_reports.matching(&meant).await)).await
 }
 
 impl View {
@@ -122,7 +122,7 @@ impl View {
 
 /// `GET /crashes/{id}`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let report = node.crash(&path::segment(uri.path(), 1)?).await.map_err(Problem::from)?;
+    let report = node.crash_reports.report(&path::segment(uri.path(), 1)?).await.map_err(Problem::from)?;
     let parts = parts(&report);
     page::render(&One { page: Page::new(&node, &visit, Section::Activity, "Crash report"), report, parts })
 }

@@ -11,8 +11,8 @@ use crate::show;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::{path, query};
-use ringfort_node::error::NodeError;
 use ringfort_proto::kv::key::Key;
+use ringfort_runtime::error::NodeError;
 
 pub mod about;
 pub mod buckets;
@@ -192,8 +192,8 @@ fn is_format(letter: char) -> bool {
 
 /// Whether a value of this bucket can have a time to live.
 fn takes_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    let bucket = node.control().bucket_here(bucket)?;
-    Ok(!bucket.definition.kind.is_strong() && node.state().strong_fields(bucket.id).is_none())
+    let bucket = node.control.bucket_here(bucket)?;
+    Ok(!bucket.definition.kind.is_strong() && node.control.state().strong_fields(bucket.id).is_none())
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::form::Form;
-use ringfort_node::error::NodeError;
 use ringfort_proto::control::rejection::Reason;
+use ringfort_runtime::error::NodeError;
 
 /// The fields of a definition that its form has. A secret is none of them, so it never goes back to the browser.
 pub struct Names {

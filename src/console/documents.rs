@@ -9,15 +9,15 @@ use crate::data::upload::without_flags;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_features::documents::view::{DocumentView, VersionView};
+use ringfort_features::documents::{Terms, content, need_to_change};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::documents::view::{DocumentView, VersionView};
-use ringfort_node::documents::{Terms, content, need_to_change};
-use ringfort_node::error::NodeError;
 use ringfort_proto::documents::routes::Target;
 use ringfort_proto::documents::{parse_time, routes};
+use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/documents";
 pub const ONE: &str = "/documents/{name}";
@@ -100,7 +100,7 @@ impl Editor {
         let from_ms = (!self.from.is_empty()).then(|| parse_time("from", &self.from)).transpose()?;
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false)?;
         let (number, is_new) =
-            node.documents().put(&visit.caller, &self.name, Some(content), Terms { from_ms, based_on }).await?;
+            node.documents.put(&visit.caller, &self.name, Some(content), Terms { from_ms, based_on }).await?;
         Ok(format!("{}?v={number}&done={}", url_of(&self.name), if is_new { "saved" } else { "same" }))
     }
 
@@ -110,7 +110,7 @@ impl Editor {
 }
 
 fn draw_list(node: &Node, visit: &Visit, status: StatusCode, editor: Editor) -> Answer {
-    let mut documents = node.documents().views();
+    let mut documents = node.documents.views();
     documents.retain(|document| document.name != routes::NAME);
     page::render_as(status, &List { page: Page::new(node, visit, Section::Data, "Documents"), documents, editor })
 }
@@ -159,7 +159,7 @@ impl One {
             editor: Editor::default(),
             trial: Default::default(),
         };
-        if is_routes && !node.state().sections.documents.all.contains_key(name) {
+        if is_routes && !node.control.state().sections.documents.all.contains_key(name) {
             FIRST_TABLE.clone_into(&mut one.editor.text);
         } else {
             one.read(node, visit, name, chosen).await?;
@@ -168,7 +168,7 @@ impl One {
     }
 
     async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
-        let (documents, caller) = (node.documents(), &visit.caller);
+        let (documents, caller) = (&node.documents, &visit.caller);
         let DocumentView { current, staged, .. } = documents.view(caller, name).await?;
         // The numbers may have gaps.
         let latest_before = async |before| {
@@ -229,7 +229,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 async fn leads_to(node: &Node, path: &str) -> Result<String, NodeError> {
-    let Some((version, table)) = node.documents().current_table().await? else {
+    let Some((version, table)) = node.documents.current_table().await? else {
         return Ok("No table is in force.".to_owned());
     };
     let Some((number, rule)) = table.find(&routes::decoded(path)) else {
@@ -250,11 +250,11 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     let (name, form) = (name_of(&uri)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
     let based_on = form.text("based_on").parse().ok();
     if let Ok(number) = form.text("cancel").parse() {
-        node.documents().cancel(&visit.caller, &name, number).await?;
+        node.documents.cancel(&visit.caller, &name, number).await?;
         return Ok(page::see_other(&format!("{}?done=cancelled", url_of(&name))));
     }
     if form.text("remove") == "yes" {
-        node.documents().put(&visit.caller, &name, None, Terms { from_ms: None, based_on }).await?;
+        node.documents.put(&visit.caller, &name, None, Terms { from_ms: None, based_on }).await?;
         return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
     }
     let editor = Editor::of(&form, &name);

@@ -9,13 +9,13 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::size;
+use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_proto::control::rejection::Reason;
+use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/fleets";
 pub const ONE: &str = "/fleets/{name}";
@@ -64,12 +64,10 @@ impl Fleets {
             name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}")),
         );
         let (fleet, blocked) = match name {
-            Some(name) => {
-                (Some(node.fleets().view(name).await?), node.fleets().blocked(name, after, BLOCKED_SHOWN).await?)
-            }
+            Some(name) => (Some(node.fleets.view(name).await?), node.fleets.blocked(name, after, BLOCKED_SHOWN).await?),
             None => Default::default(),
         };
-        Ok(Self { page, all: node.fleets().views(), fleet, blocked, typed: None, done: "", wrong: String::new() })
+        Ok(Self { page, all: node.fleets.views(), fleet, blocked, typed: None, done: "", wrong: String::new() })
     }
 
     fn value(&self, field: &str) -> String {
@@ -125,10 +123,10 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let name = form.text("name").trim().to_owned();
     let made = async {
-        if node.fleets().view(&name).await.is_ok() {
+        if node.fleets.view(&name).await.is_ok() {
             return Err(Reason::Conflict.because(format!("there is a fleet `{name}` already")).into());
         }
-        node.fleets().put(&visit.caller, &name, &document(&form)?).await
+        node.fleets.put(&visit.caller, &name, &document(&form)?).await
     };
     match made.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
@@ -140,7 +138,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
     let before = Fleets::of(&node, &visit, Some(&name), "").await?;
-    let changed = async { node.fleets().put(&visit.caller, &name, &document(&form)?).await };
+    let changed = async { node.fleets.put(&visit.caller, &name, &document(&form)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => before.refuse(form, error),
@@ -155,14 +153,14 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
             Problem::unprocessable("not_confirmed", "type the fleet's name to remove it; nothing was changed").into()
         );
     }
-    node.fleets().remove(&visit.caller, &name).await?;
+    node.fleets.remove(&visit.caller, &name).await?;
     Ok(page::see_other(&format!("{LIST}?done=remove")))
 }
 
 /// `GET /fleets/{name}/device?id=`.
 pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, query) = (path::segment(uri.path(), 1)?, Query::parse(&uri, &["id", "done"])?);
-    let device = node.fleets().device(&name, query.text("id")?.unwrap_or_default()).await?;
+    let device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
     page::render(&Device {
         page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
         device,
@@ -174,6 +172,6 @@ pub async fn device(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
 pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
     let (id, done) = (form.text("id"), if form.text("do") == "unblock" { "unblock" } else { "block" });
-    node.fleets().set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
+    node.fleets.set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block").await?;
     Ok(page::see_other(&format!("{LIST}/{name}/device?id={}&done={done}", data::escape(id.as_bytes()))))
 }

@@ -22,14 +22,14 @@ use crate::{activity, crashes, logs, members, overview, ring, tasks};
 use crate::{sinks, sources};
 use ringfort_base::limits::LIVE_STREAMS_MAX;
 use ringfort_base::time;
+use ringfort_diagnostics::series::Range;
 use ringfort_http as http;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::sse;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::series::Range;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 /// How long a browser waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;
@@ -246,8 +246,8 @@ pub async fn stream(
     uri: Uri,
 ) -> Answer {
     let view = View::of(&uri, &visit.caller)?;
-    let place = node.permits().enter_live(&visit.caller)?;
-    let (beat, sent) = (node.beat(), Pieces::default());
+    let place = node.permits.enter_live(&visit.caller)?;
+    let (beat, sent) = (node.sampler.beat(), Pieces::default());
     let live = Live { beat, node, visit, view, drawn, sent, begun: false, ended: false, _place: place };
     let events = stream::unfold(live, |mut live| async {
         let events = live.next().await?;
@@ -265,12 +265,12 @@ impl Live {
         if self.begun {
             tokio::select! {
                 beat = self.beat.changed() => beat.ok()?,
-                () = self.node.drained() => return None,
+                () = self.node.stopping.begun() => return None,
             }
         }
         let id = *self.beat.borrow_and_update();
         let mut events = String::new();
-        if !self.node.is_still_allowed(&self.visit.caller, Need::Observe) {
+        if !self.node.access.is_still_allowed(&self.visit.caller, Need::Observe) {
             // The page asks again, and is told to sign in.
             self.ended = true;
             write_event(&mut events, id, "end", "signed out");

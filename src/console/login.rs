@@ -9,12 +9,12 @@ use axum::response::{IntoResponse, Response};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
+use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::{cookie, path};
 use ringfort_node::Node;
-use ringfort_node::access::session::{Session, SignInError};
 
 /// A one-time link's path, as axum matches it.
 pub const LINK: &str = "/sign-in/link/{code}";
@@ -44,7 +44,7 @@ pub async fn ask(State(node): State<Node>, visit: Visit, headers: HeaderMap, uri
     let answer = if visit.partial {
         // A fragment was asked for after the session ended: the whole page has to go.
         Ok(whole_page(&headers))
-    } else if node.is_unclaimed() {
+    } else if node.access.is_unclaimed() {
         Ok(page::see_other("/claim"))
     } else {
         let page = Page::new(&node, &visit, Section::Outside, "Sign in");
@@ -68,7 +68,7 @@ pub async fn sign_in(State(node): State<Node>, visit: Visit, request: Request) -
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let (name, next) = (form.text("name"), page::local_path(form.text("next")));
     let password = Redacted::new(form.text("password").to_owned());
-    match node.sign_in(name, password, visit.caller.from).await {
+    match node.access.sign_in(name, password, visit.caller.from).await {
         Ok(session) => Ok(signed_in(&node, &visit, &session, next)),
         Err(error) => {
             let problem = Problem::from(error);
@@ -113,7 +113,7 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let code = path::segment(uri.path(), 2)?;
-    let session = node.use_link(&code, visit.caller.from).await.map_err(|error| match error {
+    let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),
         SignInError::Wrong | SignInError::WrongCurrent | SignInError::TooMany { .. } | SignInError::Node(_) => {
@@ -125,7 +125,7 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
 
 /// `GET /claim`.
 pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
-    let answer = if node.is_unclaimed() {
+    let answer = if node.access.is_unclaimed() {
         let page = Page::new(&node, &visit, Section::Outside, "Welcome");
         page::render(&Claim { page, code: String::new(), name: String::new(), wrong: String::new() })
     } else {
@@ -140,7 +140,7 @@ pub async fn claim(State(node): State<Node>, visit: Visit, request: Request) -> 
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let (code, name) = (form.text("code"), form.text("name"));
     let claimed = match repeated(&form) {
-        Ok(password) => node.claim(code, name, password, visit.caller.from).await.map_err(Problem::from),
+        Ok(password) => node.access.claim(code, name, password, visit.caller.from).await.map_err(Problem::from),
         Err(problem) => Err(problem),
     };
     match claimed {
@@ -168,14 +168,14 @@ pub fn repeated(form: &Form) -> Result<Redacted<String>, Problem> {
 /// After a session has begun: its cookie, and the way to `next`.
 pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> Response {
     let mut response = page::see_other(next);
-    response.headers_mut().insert(header::SET_COOKIE, cookie::set(session, visit.secure, node.who().cluster));
+    response.headers_mut().insert(header::SET_COOKIE, cookie::set(session, visit.secure, node.cluster.who.cluster));
     response
 }
 
 /// `POST /sign-out`.
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {
-    node.sign_out(&visit.caller).await?;
+    node.access.sign_out(&visit.caller).await?;
     let mut response = page::see_other("/sign-in");
-    response.headers_mut().insert(header::SET_COOKIE, cookie::clear(visit.secure, node.who().cluster));
+    response.headers_mut().insert(header::SET_COOKIE, cookie::clear(visit.secure, node.cluster.who.cluster));
     Ok(response)
 }

@@ -12,11 +12,11 @@ use axum::response::{IntoResponse, Response};
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::limits::LOG_ROWS_MAX;
+use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
 use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::logs::merged::{LineView, LogPage, SilentView};
 use ringfort_proto::diagnostics::logline::{Level, text};
 
 /// Bytes of a line's message, and of what stands behind it, on the console; the rest is in the download.
@@ -151,13 +151,13 @@ fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
 /// Reads what is asked for and asks all machines.
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
     let given = FilterForm::of(query)?;
-    let state = node.state();
+    let state = node.control.state();
     let nodes = state.members.iter().map(|(id, member)| (id.to_string(), member.name.clone())).collect();
     let before = query.text("before")?.unwrap_or_default().to_owned();
     let (page, refused) = match logs::read(node, query) {
         Ok(mut asked) => {
             asked.lines_max = LOG_ROWS_MAX;
-            match node.log_page(&asked).await {
+            match node.log_search.page(&asked).await {
                 Ok(page) => (Some(page), String::new()),
                 Err(error) => (None, error.to_string()),
             }
@@ -186,7 +186,7 @@ async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
 pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<Row> {
     let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
     asked.lines_max = lines_max;
-    let page = node.log_page(&asked).await;
+    let page = node.log_search.page(&asked).await;
     page.map(|page| rows(page.lines)).unwrap_or_default()
 }
 
@@ -220,7 +220,7 @@ pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     check_name(&uri)?;
     let query = Query::parse(&uri, &[&parameters()[..], &["limit"]].concat())?;
     let asked = logs::read(&node, &query)?;
-    let found = node.log_page(&asked).await;
+    let found = node.log_search.page(&asked).await;
     let found = found.map_err(|error| Refused(Problem::bad_request("bad_parameter", error.to_string())))?;
     Ok(as_file(&found))
 }

@@ -14,12 +14,12 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::time;
+use ringfort_cluster::join::Invitation;
+use ringfort_cluster::members::{DrainView, FiguresView, MemberView, state_for_people};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::cluster::join::Invitation;
-use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView, state_for_people};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::members::MemberState;
 
@@ -317,8 +317,8 @@ fn row(me: NodeId, member: MemberView) -> Row {
 }
 
 fn view(node: &Node, choice: &Choice) -> View {
-    let me = node.who().node;
-    view_of(node.members().into_iter().map(|member| row(me, member)).collect(), choice)
+    let me = node.cluster.who.node;
+    view_of(node.membership.list().into_iter().map(|member| row(me, member)).collect(), choice)
 }
 
 /// The page of all these machines, which are in order, that was chosen.
@@ -461,7 +461,7 @@ async fn try_invite(
     let (expires, devices) = (String::new(), String::new());
     let mut lines = Lines { commands: Vec::new(), expires, seeds: Vec::new(), devices };
     for _each in 0..count {
-        let made = node.invite(&visit.caller, ttl, replaces, gone_for_good).await?;
+        let made = node.joins.invite(&visit.caller, ttl, replaces, gone_for_good).await?;
         let Invitation { command, expires_ms, seeds, devices, .. } = made;
         lines.commands.push(command);
         (lines.expires, lines.seeds, lines.devices) = (time::rfc3339(expires_ms), seeds, show::sentence(&devices));

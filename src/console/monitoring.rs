@@ -5,9 +5,9 @@ use axum::extract::State;
 
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_admin::access::refusals::table::RefusalsView;
+use ringfort_diagnostics::availability::AvailabilityView;
 use ringfort_node::Node;
-use ringfort_node::access::refusals::table::RefusalsView;
-use ringfort_node::diagnostics::availability::AvailabilityView;
 
 #[derive(Template)]
 #[template(path = "monitoring/refused.html")]
@@ -27,7 +27,7 @@ struct Availability {
 pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Refusals {
         page: Page::new(&node, &visit, Section::Activity, "Refused requests"),
-        view: node.refusals().view().await,
+        view: node.refusals.view().await,
     })
 }
 
@@ -35,6 +35,6 @@ pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
 pub async fn availability(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Availability {
         page: Page::new(&node, &visit, Section::Activity, "Availability"),
-        view: node.availability().view().await,
+        view: node.availability.view().await,
     })
 }

@@ -4,8 +4,8 @@
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use ringfort_node::diagnostics::availability::AvailabilityView;
-use ringfort_node::update::view::RolloutView;
+use ringfort_admin::update::view::RolloutView;
+use ringfort_diagnostics::availability::AvailabilityView;
 
 use crate::alarms::{AlarmView, Harm};
 use crate::chart::{Chart, Unit};
@@ -15,15 +15,15 @@ use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_cluster::members::{FiguresView, MemberView};
+use ringfort_cluster::ring::Copies;
+use ringfort_diagnostics::activity::Activity;
+use ringfort_diagnostics::series::{Forecast, OperationSample, Range};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::cluster::members::{FiguresView, MemberView};
-use ringfort_node::cluster::ring::Copies;
-use ringfort_node::diagnostics::activity::Activity;
-use ringfort_node::diagnostics::series::{Forecast, OperationSample, Range};
-use ringfort_node::diagnostics::telemetry::OPERATIONS;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::telemetry::OPERATIONS;
 
 mod charts;
 
@@ -167,15 +167,16 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
 }
 
 async fn view(node: &Node, range: Range) -> View {
-    let (activity, names) = (node.activity(range).await, node.node_names());
-    let (mut alarms, availability) = (node.alarms(), node.availability().recent_view().await);
+    let (activity, names) = (node.activities.recent(range).await, node.control.node_names());
+    let (mut alarms, availability) = (node.alarms.list(), node.availability.recent_view().await);
     if alarms.iter().any(|alarm| alarm.code.is_of_use()) {
-        alarms = node.with_causes(alarms).await;
+        alarms = node.alarms.with_causes(alarms).await;
     }
     let alarms = alarms::of(&alarms, &names);
-    let (slots, survives) = (Slots::of(&activity, range, time::wall_ms()), node.survives());
+    let (slots, survives) = (Slots::of(&activity, range, time::wall_ms()), node.ring.survives());
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
-    let mut tiles: Vec<Tile> = node.members().into_iter().map(|member| tile(node.who().node, member)).collect();
+    let mut tiles: Vec<Tile> =
+        node.membership.list().into_iter().map(|member| tile(node.cluster.who.node, member)).collect();
     let machines = tiles.len();
     tiles.sort_by_key(|tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
@@ -184,8 +185,8 @@ async fn view(node: &Node, range: Range) -> View {
         verdict: verdict(node, &alarms),
         alarms,
         availability,
-        update: node.update_view().update.filter(|update| !update.is_preview && update.state != "finished"),
-        loopback_only: node.is_loopback_only(),
+        update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),
+        loopback_only: node.addresses.is_loopback_only(),
         weak: (survives.machines == 0).then(|| (show::sentence(&survives.next), survives.page)),
         is_one: machines == 1,
         more_machines: machines - tiles.len(),
@@ -205,12 +206,12 @@ fn verdict(node: &Node, alarms: &[AlarmView]) -> Verdict {
     };
     let kind = alarms.iter().map(|alarm| alarm.kind).min().unwrap_or("ok");
     let sentence = match alarms {
-        _ if node.is_draining() => "This machine is stopping: it finishes what it has begun.".to_owned(),
+        _ if node.stopping.has_begun() => "This machine is stopping: it finishes what it has begun.".to_owned(),
         [] => "All is well.".to_owned(),
         [one] => format!("{}. {harm}", one.summary),
         several => format!("{} things need attention. {harm}", several.len()),
     };
-    Verdict { kind: if node.is_draining() { "warn" } else { kind }, sentence }
+    Verdict { kind: if node.stopping.has_begun() { "warn" } else { kind }, sentence }
 }
 
 fn tile(me: NodeId, member: MemberView) -> Tile {
@@ -231,13 +232,13 @@ fn tile(me: NodeId, member: MemberView) -> Tile {
 
 fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
     let (mut keys, mut bytes) = (0, 0);
-    let buckets = node.buckets();
+    let buckets = node.control.buckets();
     for size in buckets.iter().filter_map(|(_, bucket)| activity.sizes.get(&bucket.id)) {
         (keys, bytes) = (keys + size.keys, bytes + size.bytes);
     }
     let about = if activity.uncounted > 0 { "counting, so far " } else { "" };
-    let Copies { wanted, there, each } = node.copies();
-    let to_go = node.ring().transfers.iter().filter_map(|transfer| transfer.eta_s).max();
+    let Copies { wanted, there, each } = node.ring.copies();
+    let to_go = node.ring.view().transfers.iter().filter_map(|transfer| transfer.eta_s).max();
     let copies = match (there == wanted, to_go) {
         (true, _) if each == 1 => "One copy of everything, on one machine".to_owned(),
         (true, _) => format!("{each} copies of everything, on different machines"),
@@ -259,7 +260,7 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
         stored: show::size(bytes),
         copies_percent: (there as u64 * 100).checked_div(wanted as u64).unwrap_or(100),
         copies,
-        forecast: forecast(&node.history(Range::Fine).forecast),
+        forecast: forecast(&node.sampler.history(Range::Fine).forecast),
     }
 }
 
@@ -287,7 +288,7 @@ fn forecast(forecast: &Forecast) -> String {
 
 /// A command that writes a value into the first bucket.
 fn first_command(node: &Node) -> String {
-    let buckets = node.buckets();
+    let buckets = node.control.buckets();
     let bucket = buckets.first().map_or("BUCKET", |(name, _)| name);
     command(node, "-X PUT -d 'hello' ", &format!("{bucket}/first"))
 }
@@ -295,16 +296,17 @@ fn first_command(node: &Node) -> String {
 /// What a device would send, about a place in the data.
 #[must_use]
 pub fn command(node: &Node, what: &str, place: &str) -> String {
-    let url = node.address_to_open().unwrap_or_default();
+    let url = node.addresses.first_to_open().unwrap_or_default();
     // No device knows the authority of a new cluster.
     let ca = if url.starts_with("https:") { " --cacert ringfort-ca.pem" } else { "" };
     format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/kv/{place}'")
 }
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
-    let (bucket, has_token) = (node.buckets().first().map(|(name, _)| name.to_string()), !node.tokens().is_empty());
-    let has_data = node.activity(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
-    let settings = node.settings();
+    let (bucket, has_token) =
+        (node.control.buckets().first().map(|(name, _)| name.to_string()), !node.access.tokens().is_empty());
+    let has_data = node.activities.recent(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
+    let settings = node.configuration.now();
     let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());
     let guards = [
         ("/settings/backups", "automatic backups", settings.backups.is_some()),
@@ -315,7 +317,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
         has_token,
         has_data,
         guards,
-        machines: node.members().len(),
+        machines: node.membership.list().len(),
         command: first_command(node),
     };
     (!steps.is_in_use() || guards.iter().any(|(.., is_set)| !is_set)).then_some(steps)

@@ -22,19 +22,19 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 use crate::show;
-use ringfort_http::gate::Peer;
+use ringfort_cluster::survival::Survives;
+use ringfort_diagnostics::rescue::Rescue;
+use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::RefusedRequest;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::cluster::survival::Survives;
-use ringfort_node::diagnostics::rescue::Rescue;
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::Alarm;
 use ringfort_proto::diagnostics::alarm::code::Severity;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 /// Where a page gets the events that keep it live.
 pub const LIVE_PATH: &str = "/live";
@@ -267,15 +267,15 @@ impl Page {
         Self {
             title: title.into(),
             section,
-            node: node.who().name.clone(),
+            node: node.cluster.who.name.clone(),
             user: if known { visit.caller.name.to_string() } else { String::new() },
             caller: visit.caller.clone(),
             observes,
             theme: visit.theme,
             here: visit.here.clone(),
             live: LIVE_PATH.to_owned(),
-            survives: node.survives(),
-            alarms: if observes { node.alarms() } else { Vec::new() },
+            survives: node.ring.survives(),
+            alarms: if observes { node.alarms.list() } else { Vec::new() },
         }
     }
 

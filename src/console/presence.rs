@@ -7,9 +7,9 @@ use axum::http::Uri;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_features::presence::view::Listing;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::presence::view::Listing;
 
 pub const PATH: &str = "/presence";
 
@@ -28,13 +28,13 @@ struct Online {
 
 /// `GET /presence`.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let (query, buckets) = (Query::parse(&uri, &["bucket", "prefix", "after"])?, node.presence().bucket_names());
+    let (query, buckets) = (Query::parse(&uri, &["bucket", "prefix", "after"])?, node.presence.bucket_names());
     let bucket = query.text("bucket")?.or(buckets.first().map(String::as_str)).unwrap_or_default().to_owned();
     let (prefix, after) = (query.text("prefix")?.unwrap_or_default(), query.text("after")?.unwrap_or_default());
     let listing = if bucket.is_empty() {
         Listing::default()
     } else {
-        node.presence().list(&bucket, prefix, after, PAGE_ROWS_MAX).await?
+        node.presence.list(&bucket, prefix, after, PAGE_ROWS_MAX).await?
     };
     let first = format!("{PATH}?bucket={}&prefix={}", show::escaped(&bucket), show::escaped(prefix));
     let next = listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)));

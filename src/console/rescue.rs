@@ -11,13 +11,13 @@ use axum::routing::{get, post};
 
 use crate::page::{Refused, Theme, Visit};
 use crate::{asset, crashes, logs, page, show, support};
+use ringfort_diagnostics::doctor::Verdict;
+use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::doctor::Verdict;
-use ringfort_node::diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 pub mod login;
 pub mod pages;

@@ -15,17 +15,17 @@ use crate::ring::what_if::WhatIf;
 use crate::{data, form, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
+use ringfort_cluster::locate::KeyLocation;
+use ringfort_cluster::plan::{Margins, PlansView};
+use ringfort_cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::cluster::locate::KeyLocation;
-use ringfort_node::cluster::plan::{Margins, PlansView};
-use ringfort_node::cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::kv::key::Key;
+use ringfort_runtime::error::NodeError;
 
 pub mod draw;
 pub mod what_if;
@@ -152,13 +152,13 @@ struct Owner {
 }
 
 fn names(node: &Node) -> BTreeMap<NodeId, String> {
-    node.members().into_iter().map(|member| (member.id, member.name)).collect()
+    node.membership.list().into_iter().map(|member| (member.id, member.name)).collect()
 }
 
 fn view(node: &Node, choice: Choice, may: bool) -> View {
-    let (ring, names) = (node.ring(), names(node));
+    let (ring, names) = (node.ring.view(), names(node));
     let chosen_node = choice.node.map(NodeId).filter(|id| names.contains_key(id));
-    let looks = draw::looks(&ring, &node.live());
+    let looks = draw::looks(&ring, &node.cluster.live());
     let drawing = draw::draw(&ring, &looks, &names, chosen_node);
     let count = |word| ring.partitions.iter().filter(|partition| draw::worst(partition) == word).count();
     let counts = HealthCounts { whole: count("whole"), below: count("below"), lost: count("lost") };
@@ -180,7 +180,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let shares = shares.filter_map(|share| Some((share.clone(), *looks.get(&share.id)?))).collect();
     let chosen = choice.partition.and_then(|id| ring.partitions.iter().find(|partition| partition.id.0 == id));
     View {
-        chosen: chosen.map(|partition| of_partition(partition, &names, &node.live())),
+        chosen: chosen.map(|partition| of_partition(partition, &names, &node.cluster.live())),
         node: chosen_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
         more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
@@ -188,7 +188,7 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
         sentence,
         counts,
         shares,
-        plans: node.plans(),
+        plans: node.ring.plans(),
         ring,
         may,
     }
@@ -264,7 +264,7 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     let view = view(node, choice, visit.caller.may(Need::Operate));
     // Names of buckets are for those who may see them.
     let buckets = if visit.caller.may(Need::ReadData) {
-        node.state().user_buckets().take(MEMBERS_ROWS_MAX).map(|(name, _)| name.clone()).collect()
+        node.control.state().user_buckets().take(MEMBERS_ROWS_MAX).map(|(name, _)| name.clone()).collect()
     } else {
         Vec::new()
     };
@@ -295,7 +295,7 @@ async fn ask(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
         return Ok(KeyLookup::default());
     }
     let found = match Key::new(bytes.to_vec()).map_err(NodeError::from) {
-        Ok(sought) => node.key_location(&bucket, &sought).await.map_err(Problem::from),
+        Ok(sought) => node.ring.key_location(&bucket, &sought).await.map_err(Problem::from),
         Err(error) => Err(error.into()),
     };
     let wrong = found.as_ref().err().map(|problem| show::sentence(&problem.detail)).unwrap_or_default();
@@ -316,13 +316,13 @@ fn answer(node: &Node, visit: &Visit, changed: Result<&'static str, Problem>) ->
 
 /// `POST /ring/stage`.
 pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
-    let staged = node.stage_plan(&visit.caller).await;
+    let staged = node.ring.stage_plan(&visit.caller).await;
     answer(&node, &visit, staged.map(|_plans| "staged").map_err(Problem::from))
 }
 
 /// `POST /ring/clear`.
 pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
-    let cleared = node.clear_plan(&visit.caller).await;
+    let cleared = node.ring.clear_plan(&visit.caller).await;
     answer(&node, &visit, cleared.map(|()| "cleared").map_err(Problem::from))
 }
 
@@ -339,13 +339,13 @@ async fn try_commit(node: &Node, visit: &Visit, form: &Form) -> Result<&'static 
     let version = form.text("version").parse().map_err(bad)?;
     let accept_loss = match form.text("accept").trim() {
         "" => BTreeSet::new(),
-        ACCEPT => node.plans().removed.into_iter().collect(),
+        ACCEPT => node.ring.plans().removed.into_iter().collect(),
         _ => {
             let detail = format!("type `{ACCEPT}`, or nothing; nothing was changed");
             return Err(Problem::unprocessable("not_confirmed", detail));
         }
     };
-    node.commit_plan(&visit.caller, version, accept_loss).await?;
+    node.ring.commit_plan(&visit.caller, version, accept_loss).await?;
     Ok("committed")
 }
 
@@ -363,12 +363,12 @@ async fn try_pause(node: &Node, visit: &Visit, form: &Form) -> Result<&'static s
         "" => "no reason given".to_owned(),
         reason => reason.to_owned(),
     };
-    node.pause_handoff(&visit.caller, Some((reason, lasts))).await?;
+    node.handoff.set_pause(&visit.caller, Some((reason, lasts))).await?;
     Ok("paused")
 }
 
 /// `POST /ring/resume`.
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
-    let resumed = node.pause_handoff(&visit.caller, None).await;
+    let resumed = node.handoff.set_pause(&visit.caller, None).await;
     answer(&node, &visit, resumed.map(|()| "resumed").map_err(Problem::from))
 }

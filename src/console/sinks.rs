@@ -9,19 +9,19 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::time;
+use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
+use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::sinks::view::{Affected, HourView, ParkedView, SinkView};
-use ringfort_node::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::log::sink::{Document, PULL};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/sinks";
 pub const ONE: &str = "/sinks/{name}";
@@ -122,29 +122,29 @@ struct One<'a> {
 
 /// The live part of the list, or of one sink.
 pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
-    let Some(name) = name else { return List { sinks: node.sinks().views(rights.define).await, rights }.render().ok() };
+    let Some(name) = name else { return List { sinks: node.sinks.views(rights.define).await, rights }.render().ok() };
     check_name(name).ok()?;
-    One { sink: &node.sinks().view(name, rights.define).await.ok()?, rights }.render().ok()
+    One { sink: &node.sinks.view(name, rights.define).await.ok()?, rights }.render().ok()
 }
 
 impl Detail {
     /// A part that fails says why, so that the rest of the page still works while machines are down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
-        let sink = node.sinks().view(name, may_define(caller)).await?;
+        let sink = node.sinks.view(name, may_define(caller)).await?;
         let (from, to) = (query.text("from")?.unwrap_or_default(), query.text("to")?.unwrap_or_default());
         let why = |problem: Problem| show::sentence(&problem.detail);
         let hours = async {
             let (from_ms, to_ms) = span(given(from), given(to), time::wall_ms())?;
-            Ok(node.sinks().balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
+            Ok(node.sinks.balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
         };
         let (hours, mut parked) = (hours.await.map_err(why), None);
         if sink.parked > 0 && caller.may(Need::Data) {
-            let page = node.sinks().list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
+            let page = node.sinks.list(name, Listing::Parked, query.text("after")?, PARKED_PAGE).await;
             parked = Some(page.map_err(|error| why(error.into())));
         }
         let mut waiting = None;
         if sink.waiting > 0 && caller.may(Need::Data) {
-            let page = node.sinks().list(name, Listing::Waiting, None, PARKED_PAGE).await;
+            let page = node.sinks.list(name, Listing::Waiting, None, PARKED_PAGE).await;
             waiting = Some(page.map_err(|error| why(error.into())));
         }
         Ok(Self { sink, from: from.to_owned(), to: to.to_owned(), hours, parked, waiting })
@@ -203,10 +203,10 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
     let (name, no_query) = (existing.unwrap_or_else(|| form.text("name").trim()), Query::default());
     let defined = async {
         check_name(name)?;
-        match (existing, node.sinks().view(name, false).await) {
+        match (existing, node.sinks.view(name, false).await) {
             (None, Ok(_)) => Err(Reason::Conflict.because(format!("there is a sink `{name}` already")).into()),
             (Some(_), Err(error)) => Err(error),
-            _ => node.sinks().put(&visit.caller, name, document(form)).await,
+            _ => node.sinks.put(&visit.caller, name, document(form)).await,
         }
     };
     let defined: Result<_, NodeError> = Box::pin(defined).await;
@@ -252,8 +252,8 @@ async fn carry_out(
     if !["pause", "resume", "retry", "park"].contains(&action) {
         check_data(node, caller, name).await?;
     }
-    let act = async |action| Ok(node.sinks().act(caller, name, action).await.map(|()| None)?);
-    let order = async |order, selection| Ok(Some(node.sinks().order(caller, name, order, selection).await?));
+    let act = async |action| Ok(node.sinks.act(caller, name, action).await.map(|()| None)?);
+    let order = async |order, selection| Ok(Some(node.sinks.order(caller, name, order, selection).await?));
     let parked = || match form.text("id") {
         "all" => Selection::All,
         id => Selection::Ids(vec![id.to_owned()]),

@@ -8,14 +8,14 @@ use axum::http::{HeaderMap, Uri};
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show;
+use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::site::view::{Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::site::{Direction, invite};
+use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/site";
 /// The longest line, with every byte escaped.
@@ -51,12 +51,12 @@ struct Live<'s> {
 }
 
 pub async fn live(node: &Node) -> Option<String> {
-    Live { site: &node.site().view().await }.render().ok()
+    Live { site: &node.site.view().await }.render().ok()
 }
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit) -> Self {
-        let (mut page, site) = (Page::new(node, visit, Section::Jobs, "Second site"), node.site().view().await);
+        let (mut page, site) = (Page::new(node, visit, Section::Jobs, "Second site"), node.site.view().await);
         page.live = "/live?view=site".to_owned();
         let may = |need| visit.caller.may(need);
         Self {
@@ -98,7 +98,7 @@ pub async fn invite(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let (buckets, addresses) = (words(&form, "buckets"), words(&form, "addresses"));
     let asked =
         InviteRequest { buckets, addresses, direction: Direction::named(form.text("direction")), ..Default::default() };
-    match node.site().invite(&visit.caller, asked, node.authority()).await {
+    match node.site.invite(&visit.caller, asked, &node.authority).await {
         Ok(invited) => page::render(&Frame { invited: Some(invited), ..Frame::of(&node, &visit).await }),
         Err(error) => refuse(&node, &visit, form, error).await,
     }
@@ -112,7 +112,7 @@ pub async fn link(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
         let (buckets, direction, code) = invite::split_line(form.text("line")).ok_or_else(no_line)?;
         let (addresses, merge) = (words(&form, "via"), !form.text("merge").is_empty());
         let asked = LinkRequest { invite: Secret::new(code.to_owned()), buckets, direction, addresses, merge };
-        node.site().link(&visit.caller, asked).await
+        node.site.link(&visit.caller, asked).await
     };
     match linked.await {
         Ok(()) => Ok(page::see_other("/site?done=link")),
@@ -122,7 +122,7 @@ pub async fn link(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
 
 /// `POST /site/compare`.
 pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
-    match node.site().compare(&visit.caller).await {
+    match node.site.compare(&visit.caller).await {
         Ok(comparison) => page::render(&Frame { comparison: Some(comparison), ..Frame::of(&node, &visit).await }),
         Err(error) => refuse(&node, &visit, Form::default(), error).await,
     }
@@ -130,14 +130,14 @@ pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
 
 /// `POST /site/copy`.
 pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
-    node.site().copy(&visit.caller).await?;
+    node.site.copy(&visit.caller).await?;
     Ok(page::see_other("/site?done=copy"))
 }
 
 /// `POST /site/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    match node.site().remove(&visit.caller, !form.text("accept_loss").is_empty()).await {
+    match node.site.remove(&visit.caller, !form.text("accept_loss").is_empty()).await {
         Ok(()) => Ok(page::see_other("/site?done=remove")),
         Err(error) => refuse(&node, &visit, form, error).await,
     }

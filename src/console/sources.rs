@@ -9,18 +9,18 @@ use crate::definition::{Fields, Names};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_features::sources::may_define;
+use ringfort_features::sources::view::{SourceRunView, SourceView};
+use ringfort_features::tasks::TaskAction;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::sources::may_define;
-use ringfort_node::sources::view::{SourceRunView, SourceView};
-use ringfort_node::tasks::TaskAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::sources::definition::Document;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/sources";
 pub const ONE: &str = "/sources/{name}";
@@ -94,8 +94,8 @@ struct One {
 /// The live part of the list, or of one source.
 pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<String> {
     match name {
-        Some(name) => One { source: node.sources().view(name, rights.define).await.ok()?, rights }.render().ok(),
-        None => List { sources: node.sources().views(1, rights.define), rights }.render().ok(),
+        Some(name) => One { source: node.sources.view(name, rights.define).await.ok()?, rights }.render().ok(),
+        None => List { sources: node.sources.views(1, rights.define), rights }.render().ok(),
     }
 }
 
@@ -105,7 +105,7 @@ impl Frame {
         page.live = "/live?view=sources".to_owned();
         let mut source = None;
         if let Some(name) = name {
-            source = Some(node.sources().view(name, rights.define).await?);
+            source = Some(node.sources.view(name, rights.define).await?);
             (page.title, page.live) = (format!("Source {name}"), format!("/live?view=sources&id={name}"));
         }
         let fields = source.as_ref().map(|source| FIELDS.stored(&source.definition)).unwrap_or_default();
@@ -139,10 +139,10 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let name = form.text("name").trim();
     let made = async {
-        if node.state().source(name).is_ok() {
+        if node.control.state().source(name).is_ok() {
             return Err(Reason::Conflict.because(format!("there is a source `{name}` already")).into());
         }
-        node.sources().put(&visit.caller, name, document(&form)?).await
+        node.sources.put(&visit.caller, name, document(&form)?).await
     };
     match made.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
@@ -154,7 +154,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, FORM_BYTES_MAX).await?);
     let frame = Frame::of(&node, &visit, Some(&name)).await?;
-    let changed = async { node.sources().put(&visit.caller, &name, document(&form)?).await };
+    let changed = async { node.sources.put(&visit.caller, &name, document(&form)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => frame.refuse(&form, error),
@@ -167,13 +167,13 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: Head
     match action.as_str() {
         "approve" => {
             let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-            node.sources().approve(&visit.caller, &name, form.text("sha256")).await?;
+            node.sources.approve(&visit.caller, &name, form.text("sha256")).await?;
         }
         "remove" => {
-            node.sources().act(&visit.caller, &name, TaskAction::Remove).await?;
+            node.sources.act(&visit.caller, &name, TaskAction::Remove).await?;
             return Ok(page::see_other(&format!("{LIST}?done=remove")));
         }
-        other => node.sources().act(&visit.caller, &name, TaskAction::named(other)?).await?,
+        other => node.sources.act(&visit.caller, &name, TaskAction::named(other)?).await?,
     }
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }

@@ -3,17 +3,17 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
-use ringfort_node::diagnostics::support::Destination;
+use ringfort_diagnostics::support::Destination;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
+use ringfort_diagnostics::bundle::history::Step;
+use ringfort_diagnostics::bundle::{BundleOptions, BundleView};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::bundle::history::Step;
-use ringfort_node::diagnostics::bundle::{BundleOptions, BundleView};
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::error::NodeError;
 
 /// The page, and its button.
 pub const PATH: &str = "/support";
@@ -37,16 +37,16 @@ struct Support {
 }
 
 async fn draw(node: &Node, visit: &Visit) -> Support {
-    let history = node.bundle_history().await;
+    let history = node.bundles.history().await;
     let page = Page::new(node, visit, Section::Activity, "Support");
-    let (mail, may_send) = (node.outbox().trouble().unwrap_or_default(), visit.caller.may(Need::Operate));
-    let bundles = node.bundles().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
+    let (mail, may_send) = (node.outbox.trouble().unwrap_or_default(), visit.caller.may(Need::Operate));
+    let bundles = node.bundles.list().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();
     Support {
         page,
         bundles,
         history,
         may_send,
-        destination: node.bundle_destination(),
+        destination: node.mailer.bundle_destination(),
         mail,
         done: "",
         wrong: String::new(),
@@ -65,14 +65,14 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let is_ticked = |name: &str| !form.text(name).is_empty();
     let options = BundleOptions { small: is_ticked("small"), hide_names: is_ticked("hide_names") };
-    answer(&node, &visit, node.make_bundle(&visit.caller, options).await.map(|_made| PATH)).await
+    answer(&node, &visit, node.bundles.make(&visit.caller, options).await.map(|_made| PATH)).await
 }
 
 /// `POST /support/send`.
 pub async fn send(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
-    let sent = node.send_bundle(&visit.caller, form.text("id"), None).await;
+    let sent = node.mailer.send_bundle(&visit.caller, form.text("id"), None).await;
     answer(&node, &visit, sent.map(|()| "/support?done=sent")).await
 }
 

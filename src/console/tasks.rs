@@ -12,14 +12,14 @@ use crate::definition::{Fields, Names};
 use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
+use ringfort_features::tasks::TaskAction;
+use ringfort_features::tasks::ledger::RunsView;
+use ringfort_features::tasks::view::{ProgramView, RunView, TaskView};
 use ringfort_http::path;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::tasks::TaskAction;
-use ringfort_node::tasks::ledger::RunsView;
-use ringfort_node::tasks::view::{ProgramView, RunView, TaskView};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::error::NodeError;
 
 pub const LIST: &str = "/tasks";
 pub const ONE: &str = "/tasks/{name}";
@@ -72,15 +72,15 @@ struct One {
 
 impl List {
     async fn of(node: &Node, may_operate: bool) -> Self {
-        Self { programs: node.tasks().programs().await.ok(), tasks: node.tasks().views(may_operate), may_operate }
+        Self { programs: node.tasks.programs().await.ok(), tasks: node.tasks.views(may_operate), may_operate }
     }
 }
 
 impl One {
     async fn of(node: &Node, name: &str, before: Option<&str>, may_operate: bool) -> Result<Self, NodeError> {
         Ok(Self {
-            task: node.tasks().view(name, may_operate).await?,
-            ledger: node.tasks().runs(name, before, ROWS).await?,
+            task: node.tasks.view(name, may_operate).await?,
+            ledger: node.tasks.runs(name, before, ROWS).await?,
             may_operate,
         })
     }
@@ -107,8 +107,11 @@ impl Frame {
         if before.is_none() {
             page.live = format!("/live?view=tasks&id={name}");
         }
-        let (live, fields, is_source) =
-            (one.render().unwrap_or_default(), FIELDS.stored(&one.task.definition), node.state().source(name).is_ok());
+        let (live, fields, is_source) = (
+            one.render().unwrap_or_default(),
+            FIELDS.stored(&one.task.definition),
+            node.control.state().source(name).is_ok(),
+        );
         Ok(Self { page, done: "", live, task: Some(one.task), is_source, fields, wrong: String::new() })
     }
 
@@ -145,10 +148,10 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
     let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
     let name = form.text("name").trim();
     let made = async {
-        if node.tasks().view(name, false).await.is_ok() {
+        if node.tasks.view(name, false).await.is_ok() {
             return Err(Reason::Conflict.because(format!("there is a task `{name}` already")).into());
         }
-        node.tasks().put(&visit.caller, name, &FIELDS.document(&form)?).await
+        node.tasks.put(&visit.caller, name, &FIELDS.document(&form)?).await
     };
     match made.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
@@ -160,7 +163,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let (name, form) = (path::segment(uri.path(), 1)?, Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?);
     let frame = Frame::of_task(&node, &visit, &name, None).await?;
-    let changed = async { node.tasks().put(&visit.caller, &name, &FIELDS.document(&form)?).await };
+    let changed = async { node.tasks.put(&visit.caller, &name, &FIELDS.document(&form)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => frame.refuse(&form, error),
@@ -171,10 +174,10 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (name, action) = (path::segment(uri.path(), 1)?, path::segment(uri.path(), 2)?);
     if action == "remove" {
-        node.tasks().act(&visit.caller, &name, TaskAction::Remove).await?;
+        node.tasks.act(&visit.caller, &name, TaskAction::Remove).await?;
         return Ok(page::see_other(&format!("{LIST}?done=remove")));
     }
-    node.tasks().act(&visit.caller, &name, TaskAction::named(&action)?).await?;
+    node.tasks.act(&visit.caller, &name, TaskAction::named(&action)?).await?;
     Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
 }
 

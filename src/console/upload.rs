@@ -8,8 +8,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use tokio::sync::mpsc;
 
 use ringfort_http::problem::Problem;
-use ringfort_node::kv::import::Pieces;
-use ringfort_node::worker;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::worker;
 
 /// Bytes of a part's head, and of a field before the file.
 const PART_BYTES_MAX: usize = 4 * 1024;

@@ -18,11 +18,11 @@ use crate::problem::Problem;
 use crate::route::Route;
 use ringfort_base::limits::SMALL_BYTES;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::admission::Slot;
-use ringfort_node::kv::admission::share::{Part, Pool, Share};
 use ringfort_proto::access::credential::Credential;
+use ringfort_runtime::admission::Slot;
+use ringfort_runtime::admission::share::{Part, Pool, Share};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 pub mod download;
 
@@ -57,7 +57,7 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
         // The answer to a write cannot be refused, so earlier ones may have overdrawn the share.
         share.take(Pool::Answers, 0)?;
         if !share.is_of_device() {
-            share.set_volume(node.settings().token_volume);
+            share.set_volume(node.configuration.now().token_volume);
         }
     }
     let writer = share.as_ref().filter(|_| route.stores);
@@ -65,15 +65,15 @@ pub async fn take_slot(node: &Node, route: &Route, request: &mut Request) -> Res
     let reads_no_body = [Method::GET, Method::HEAD, Method::DELETE].contains(request.method());
     if reads_no_body || request.body().is_end_stream() {
         writer.map_or(Ok(()), |share| share.admit_write(key_bytes))?;
-        let slot = match node.permits().enter(share.as_deref()) {
+        let slot = match node.permits.enter(share.as_deref()) {
             Some(slot) => slot,
-            None => Box::pin(node.permits().clone().wait_to_enter(share)).await?,
+            None => Box::pin(node.permits.clone().wait_to_enter(share)).await?,
         };
         return Ok(Held { _slot: Some(slot), shelf: None, _open: open });
     }
     // Both are asked again when the body has come; now, because nobody should send one for nothing.
     writer.map_or(Ok(()), Share::check_volume)?;
-    if node.permits().is_full() {
+    if node.permits.is_full() {
         return Err(NodeError::Busy);
     }
     let shelf = Shelf::default();
@@ -157,11 +157,11 @@ impl Arriving {
         self.metered.as_mut().map_or(Ok(()), Metered::end)?;
         let share = self.metered.as_ref().map(|metered| &metered.share);
         if self.in_line.is_none()
-            && let Some(slot) = self.node.permits().enter(share.map(Arc::as_ref))
+            && let Some(slot) = self.node.permits.enter(share.map(Arc::as_ref))
         {
             return Poll::Ready(Ok(slot));
         }
-        let wait = || self.node.permits().clone().wait_to_enter(share.cloned());
+        let wait = || self.node.permits.clone().wait_to_enter(share.cloned());
         self.in_line.get_or_insert_with(|| Box::pin(wait())).as_mut().poll(context)
     }
 
@@ -169,7 +169,7 @@ impl Arriving {
         if self.waited
             && let Some(credential) = &self.credential
         {
-            self.node.control().check_credential(credential)?;
+            self.node.control.check_credential(credential)?;
         }
         let polled =
             if self.in_line.is_some() { Poll::Ready(None) } else { Pin::new(&mut self.body).poll_frame(context) };

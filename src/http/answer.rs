@@ -15,7 +15,7 @@ use crate::connection::Exchange;
 use crate::connections::ConnectionTable;
 use crate::problem::Problem;
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
-use ringfort_node::error::NodeError;
+use ringfort_runtime::error::NodeError;
 
 /// The body of an answer.
 pub struct Answer {

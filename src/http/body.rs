@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use axum::body::HttpBody;
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt;
 use serde::Deserialize;
@@ -18,10 +17,11 @@ use tokio::time::timeout;
 
 use crate::problem::{BUSY, Problem};
 use ringfort_base::time;
-use ringfort_node::diagnostics::drill;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::admission::Permit;
-use ringfort_node::{Node, worker};
+use ringfort_node::Node;
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::drill;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
 
 /// Time between two pieces of a request's body; a slower sender holds memory for nothing.
 const BODY_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ async fn read_whole(node: &Node, headers: &HeaderMap, mut arriving: Arriving, ma
         if all.len() + piece.len() > max {
             return Err(too_large(max));
         }
-        let more = node.permits().reserve_body(all.len(), piece.len())?;
+        let more = node.permits.reserve_body(all.len(), piece.len())?;
         match room.iter_mut().find(|room| Arc::ptr_eq(room.semaphore(), more.semaphore())) {
             Some(room) => room.merge(more),
             None => room.push(more),

@@ -12,11 +12,11 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 use crate::problem::Problem;
 use crate::sse;
 use ringfort_base::time;
+use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::admission::WaitPlace;
-use ringfort_node::watch::subscription::{Event, Subscription};
+use ringfort_runtime::admission::WaitPlace;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 /// A client that hears nothing for a few beats knows that its connection is dead.
 const BEAT: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ struct Stream<S> {
 /// # Errors
 /// A 503 where too many clients wait at this node, and a 429 where a device has used up its share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
-    let place = node.permits().enter_long_poll(&caller)?;
+    let place = node.permits.enter_long_poll(&caller)?;
     let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let open = Stream { node, caller, source, beats, _place: place };
@@ -82,16 +82,17 @@ impl<S: Source> Stream<S> {
         let Self { node, caller, source, beats, .. } = self;
         let piece = tokio::select! {
             biased;
-            _ = node.watches().dismissed(caller) => None,
+            _ = node.watches.dismissed(caller) => None,
             _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": time::rfc3339(time::wall_ms()) }))),
             piece = source.next() => Some(piece),
         };
         // Again, because a token also ends by the clock.
-        let end = match (node.control().recheck(caller), piece) {
+        let end = match (node.control.recheck(caller), piece) {
             (Ok(()), Some(piece)) => return (piece, true),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
             (Ok(()) | Err(_), _) => {
-                let nodes: Vec<String> = node.nodes_for(caller.from, None).into_iter().map(|other| other.url).collect();
+                let nodes: Vec<String> =
+                    node.membership.nodes_for(caller.from, None).into_iter().map(|other| other.url).collect();
                 json!({ "reason": "moved", "nodes": nodes })
             }
         };

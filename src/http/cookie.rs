@@ -4,9 +4,9 @@
 
 use axum::http::{HeaderMap, HeaderValue, header};
 
+use ringfort_admin::access::session::Session;
 use ringfort_base::id::ClusterId;
 use ringfort_base::limits::SESSION_TTL;
-use ringfort_node::access::session::Session;
 
 const ATTRIBUTES: &str = "Path=/; HttpOnly; SameSite=Strict";
 
@@ -74,9 +74,9 @@ mod tests {
     use axum::http::{HeaderMap, HeaderValue, header};
 
     use super::{clear, read, set};
+    use ringfort_admin::access::session::Session;
     use ringfort_base::id::ClusterId;
     use ringfort_base::redact::Redacted;
-    use ringfort_node::access::session::Session;
 
     const CLUSTER: ClusterId = ClusterId(7);
 

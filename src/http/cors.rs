@@ -28,7 +28,7 @@ pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderVal
     .any(|start| path.starts_with(start))
         || matches!(path, "/v1/batch" | "/v1/nodes");
     let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-    (is_data && node.settings().cors_origins.iter().any(is_it)).then(|| origin.clone())
+    (is_data && node.configuration.now().cors_origins.iter().any(is_it)).then(|| origin.clone())
 }
 
 /// Lets a page of this origin read a response and its headers.

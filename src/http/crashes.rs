@@ -3,7 +3,7 @@
 use crate::logs;
 use crate::problem::Problem;
 use crate::query::Query;
-use ringfort_node::diagnostics::crashes::view::CrashQuery;
+use ringfort_diagnostics::crashes::view::CrashQuery;
 use ringfort_proto::diagnostics::crash::Kind;
 use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
 

@@ -3,31 +3,34 @@
 //! Deny by default: a route that is not in the table is not served. Who is calling is decided once, on the row that the
 //! path matched, in this order: the control socket, a bearer token, a session's cookie.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
 use axum::body::HttpBody;
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use ringfort_node::fleets::{self, ShutOut};
+use ringfort_features::fleets;
+use ringfort_features::fleets::ShutOut;
 
 use crate::long_poll;
+use crate::peer::{Peer, bearer};
 use crate::problem::Problem;
 use crate::refusals::Asked;
-use crate::route::{Direct, RefusedRequest, Route, Row, Table};
+use crate::route::{Direct, RefusedRequest, Route, Row, Table, is_for_devices};
 use crate::{admission, cookie, cors, host, origin, path, reach};
+use ringfort_admin::access::BadToken;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
-use ringfort_node::access::{BadToken, Caller};
-use ringfort_node::diagnostics::drill;
-use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm::judge::TokenRefusal;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::drill;
+use ringfort_runtime::telemetry::Operation;
 
 /// A device in a tight loop ignores `Retry-After`. This wait keeps it from costing as much as its requests would.
 const TOO_FAST_PAUSE: Duration = Duration::from_millis(200);
@@ -39,46 +42,6 @@ const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms
 
 /// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
 const NODES: HeaderName = HeaderName::from_static("ringfort-nodes");
-
-/// Where a connection comes from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Peer {
-    /// A TCP address, in plain HTTP: a loopback one.
-    Tcp(SocketAddr),
-    /// A TCP address, over TLS.
-    Tls(SocketAddr),
-    /// The local control socket, opened by this process's own user or root.
-    Local,
-}
-
-impl Peer {
-    /// Its TCP address; none for the control socket.
-    #[must_use]
-    pub fn address(self) -> Option<SocketAddr> {
-        match self {
-            Self::Tcp(address) | Self::Tls(address) => Some(address),
-            Self::Local => None,
-        }
-    }
-
-    /// The address, but not the port.
-    #[must_use]
-    pub fn ip(self) -> Option<IpAddr> {
-        self.address().map(|address| address.ip())
-    }
-
-    /// Whether it came over TLS.
-    #[must_use]
-    pub fn is_tls(self) -> bool {
-        matches!(self, Self::Tls(_))
-    }
-
-    /// Whether it is a program on this machine that came over a loopback address.
-    #[must_use]
-    pub fn is_loopback(self) -> bool {
-        self.ip().is_some_and(|ip| ip.to_canonical().is_loopback())
-    }
-}
 
 /// What the middleware knows.
 #[derive(Clone)]
@@ -99,7 +62,7 @@ impl Drop for PanicCounter<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             let status = StatusCode::INTERNAL_SERVER_ERROR.as_u16();
-            self.node.telemetry().answered(self.operation, status, self.started.elapsed());
+            self.node.telemetry.answered(self.operation, status, self.started.elapsed());
         }
     }
 }
@@ -174,13 +137,13 @@ impl Gate {
             Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
         harden(&mut response, cache_of(route));
-        if gate.node.cluster().sends_away() {
+        if gate.node.cluster.sends_away() {
             send_away(&gate.node, from, admitted && is_for_devices(route.need), &mut response);
         }
         if route.need != Need::Nothing {
             tell_age(&gate.node, &mut response);
         }
-        gate.node.telemetry().answered(
+        gate.node.telemetry.answered(
             route.operation,
             response.status().as_u16(),
             started.elapsed().saturating_sub(waited),
@@ -205,7 +168,7 @@ fn is_too_fast(problem: &Problem) -> bool {
 /// Lets a caller in who may. Probes need no place: a node that is busy is not dead.
 async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entrance, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
-    if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site().admits(secret)) {
+    if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret)) {
         request.extensions_mut().insert(Caller::anonymous(peer.and_then(Peer::ip)));
         return Ok(Entrance::Counted);
     }
@@ -221,14 +184,14 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
     let allowed = caller.check(need).map_err(Problem::from);
     let allowed = allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
     let enough = match allowed {
-        Ok(()) => node.check_contact(&caller, need).await.map_err(Problem::from),
+        Ok(()) => node.control.check_contact(&caller, need).await.map_err(Problem::from),
         Err(problem) => {
             note_not_enough(node, &caller, route);
             Err(problem)
         }
     };
     if is_for_devices(need) {
-        node.note_caller(&caller);
+        node.clients.note_caller(&caller);
     }
     request.extensions_mut().insert(caller);
     enough?;
@@ -239,15 +202,11 @@ async fn admit(node: &Node, request: &mut Request, route: &Route) -> Result<Entr
 
 /// What a cut-off node knows of tokens and users is old: whoever is let in is told how old.
 fn tell_age(node: &Node, response: &mut Response) {
-    if let Some(age) = node.control_age() {
+    if let Some(age) = node.control.age() {
         // Rounded up: it is not older than it is said to be.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         response.headers_mut().insert(CONTROL_AGE, HeaderValue::from(age_ms));
     }
-}
-
-pub(super) fn is_for_devices(need: Need) -> bool {
-    matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
 }
 
 /// Where the caller's connection ends it asks whoever balances for the next one; a device that was let in is told where else
@@ -257,7 +216,7 @@ fn send_away(node: &Node, from: Option<IpAddr>, tell: bool, response: &mut Respo
     if !tell {
         return;
     }
-    let told = node.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
+    let told = node.membership.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
     let told: Vec<String> = told.take(NODES_TOLD_MAX).collect();
     if let (false, Ok(value)) = (told.is_empty(), HeaderValue::try_from(told.join(", "))) {
         response.headers_mut().insert(NODES, value);
@@ -280,26 +239,26 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
         return Ok(Caller::anonymous(from));
     }
     if headers.contains_key(header::AUTHORIZATION) {
-        let shut = || node.refusals().note_token(TokenRefusal::Unknown, from);
+        let shut = || node.refusals.note_token(TokenRefusal::Unknown, from);
         let bearer = bearer(headers).ok_or_else(|| {
             shut();
             unauthorized("this needs a token: `Authorization: Bearer …`")
         })?;
         if fleets::is_device_token(bearer) {
-            return node.fleets().admit(bearer, from).map_err(|why| shut_out(node, why, from));
+            return node.fleets.admit(bearer, from).map_err(|why| shut_out(node, why, from));
         }
-        return node.caller_of(bearer, from).map_err(|reason| {
+        return node.access.caller_of(bearer, from).map_err(|reason| {
             shut();
             refused(node, reason, "this token is not valid here")
         });
     }
-    let Some(secret) = cookie::read(headers, secure, node.who().cluster) else {
+    let Some(secret) = cookie::read(headers, secure, node.cluster.who.cluster) else {
         if is_for_devices(need) {
-            node.refusals().note_token(TokenRefusal::Missing, from);
+            node.refusals.note_token(TokenRefusal::Missing, from);
         }
         return Err(unauthorized("this needs a token: `Authorization: Bearer …`"));
     };
-    let caller = node.caller_of_session(secret, from);
+    let caller = node.access.caller_of_session(secret, from);
     let caller = caller.map_err(|reason| refused(node, reason, "this session has ended; sign in again"))?;
     if is_change {
         check_origin(request, secure)?;
@@ -312,7 +271,7 @@ pub(super) fn unauthorized(detail: &str) -> Problem {
 }
 
 fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
-    if let Some(dropped) = node.refusals().unknown.admit(time::mono()) {
+    if let Some(dropped) = node.refusals.unknown.admit(time::mono()) {
         tracing::info!(?reason, dropped, "a token or session was refused");
     }
     unauthorized(detail)
@@ -323,7 +282,7 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
 pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
     match why {
         ShutOut::Invalid(why) => {
-            node.refusals().note_token(TokenRefusal::Unknown, from);
+            node.refusals.note_token(TokenRefusal::Unknown, from);
             refused(node, BadToken::Unknown, &why)
         }
         ShutOut::Blocked => {
@@ -342,9 +301,9 @@ pub fn shut_out(node: &Node, why: ShutOut, from: Option<IpAddr>) -> Problem {
 fn note_not_enough(node: &Node, caller: &Caller, route: &Route) {
     let Route { method, path, need, .. } = route;
     if caller.via == Via::Token {
-        node.refusals().note_token(TokenRefusal::NotEnough, caller.from);
+        node.refusals.note_token(TokenRefusal::NotEnough, caller.from);
     }
-    if let Some(dropped) = node.refusals().not_enough.admit(time::mono()) {
+    if let Some(dropped) = node.refusals.not_enough.admit(time::mono()) {
         let (caller, via) = (&*caller.name, caller.via);
         tracing::info!(caller, ?via, method, path, ?need, dropped, "a caller's rights were not enough");
     }
@@ -361,15 +320,6 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
         return cross("a browser's change is a form or a JSON document; nothing was changed");
     }
     Ok(())
-}
-
-/// The secret in the one `Authorization` header.
-#[must_use]
-pub fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let mut values = headers.get_all(header::AUTHORIZATION).iter();
-    let value = values.next()?.to_str().ok()?;
-    let (scheme, token) = value.split_once(' ')?;
-    (scheme.eq_ignore_ascii_case("bearer") && values.next().is_none()).then_some(token.trim())
 }
 
 /// What every answer carries unless its handler knows better: no guessing of types, no path in a referrer, and nothing

@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
-use crate::gate::Peer;
+use crate::peer::Peer;
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
@@ -49,11 +49,11 @@ fn named<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Named<'r> {
 /// # Errors
 /// A 421 that says what to do.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
-    check_by(request, |name| node.is_called(name)).inspect_err(|problem| {
+    check_by(request, |name| node.configuration.is_called(name)).inspect_err(|problem| {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let (code, text) = (problem.code, "it names another host than this node");
-        node.note_rejection(Rejection { code, fault: Fault::Theirs, text, from, counted: false });
-        if let Some(dropped) = node.refusals().misdirected.admit(time::mono()) {
+        node.refusals.note_rejection(Rejection { code, fault: Fault::Theirs, text, from, counted: false });
+        if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");
         }
     })
@@ -108,7 +108,7 @@ pub fn origin(node: &Node, parts: &Parts) -> String {
             format!("{}://{host}", if peer.is_tls() { "https" } else { "http" })
         }
         (_, Named::One(_) | Named::Nobody | Named::Unclear) => {
-            node.address_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned())
+            node.addresses.first_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned())
         }
     }
 }

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::problem::Problem;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::import::ImportProgress;
-use ringfort_node::worker;
+use ringfort_features::import::ImportProgress;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
 
 const NDJSON: &str = "application/x-ndjson";
 

@@ -5,8 +5,8 @@ use crate::query::Query;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES};
 use ringfort_base::time;
+use ringfort_diagnostics::logs::merged::LogQuery;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::logs::merged::LogQuery;
 use ringfort_proto::diagnostics::logline::filter::Search;
 use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Key, Level};
@@ -65,9 +65,9 @@ pub fn read_by(
 /// There is none.
 pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem> {
     let Some(named) = named.filter(|named| *named != "all") else { return Ok(None) };
-    let state = node.state();
+    let state = node.control.state();
     let by_name = state.members.iter().find(|(id, member)| id.to_string() == named || member.name == named);
-    let me = node.who();
+    let me = &node.cluster.who;
     let is_me = me.node.to_string() == named || me.name == named;
     let found = by_name.map(|(id, _)| *id).or(is_me.then_some(me.node));
     let unknown = || Problem::bad_request("bad_parameter", "`node` is a node's number or name, or all");

@@ -13,8 +13,8 @@ use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::{rng, time};
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 /// Proxies and NAT gateways forget connections that are quiet for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;
@@ -56,8 +56,8 @@ pub fn answer(
     mut now: Response,
     later: impl Future<Output = Result<Response, Problem>> + Send + 'static,
 ) -> Response {
-    let place = match node.permits().enter_long_poll(caller) {
-        Ok(place) if !node.cluster().sends_away() => place,
+    let place = match node.permits.enter_long_poll(caller) {
+        Ok(place) if !node.cluster.sends_away() => place,
         Err(error @ NodeError::ShareUsedUp { is_device: true, .. }) => return Problem::from(error).into_response(),
         Ok(_) | Err(_) => {
             now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));

@@ -49,7 +49,7 @@ pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
 
 fn split(rest: &str) -> Result<(String, Key), Problem> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
-    let key = Key::new(decode(key)?).map_err(ringfort_node::error::NodeError::from)?;
+    let key = Key::new(decode(key)?).map_err(ringfort_runtime::error::NodeError::from)?;
     Ok((decode_text(bucket)?, key))
 }
 

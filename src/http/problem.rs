@@ -6,14 +6,17 @@ use axum::response::{IntoResponse, Response};
 use ringfort_proto::kv::map::patch::Fault;
 use serde_json::{Map, Value};
 
+use ringfort_admin::access::session::SignInError;
 use ringfort_base::{codec, rng};
-use ringfort_node::access::session::SignInError;
-use ringfort_node::error::NodeError;
 use ringfort_proto::control::Refused;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
+use ringfort_runtime::error::NodeError;
+
+/// The code of [`in_rescue`].
+pub(crate) const IN_RESCUE: &str = "rescue";
 
 /// The code of [`NodeError::Busy`].
 pub const BUSY: &str = "busy";
@@ -111,7 +114,7 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let request_id = request_id();
         // The rescue console refuses every device. A line for each would push the cause of the crash out of the log.
-        if self.status.is_server_error() && self.code != crate::rescue::IN_RESCUE {
+        if self.status.is_server_error() && self.code != IN_RESCUE {
             tracing::warn!(request_id, problem = self.code, detail = self.detail, "a request was not served");
         }
         let body = Body::from(self.document(&request_id).to_string());

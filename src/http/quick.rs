@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::answer::Answer;
 use crate::connection::Overstayed;
-use crate::server::{Conversation, asked_to_stop};
+use crate::conversation::{Conversation, asked_to_stop};
 use crate::{half_close, simple};
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
 

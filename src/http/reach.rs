@@ -8,7 +8,7 @@ use ringfort_proto::access::scope::Need;
 
 use crate::problem::Problem;
 use crate::{path, query};
-use ringfort_node::access::Caller;
+use ringfort_runtime::caller::Caller;
 
 /// Which data a request touches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,8 +76,8 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
 #[cfg(test)]
 mod tests {
     use super::{Touches, check};
-    use ringfort_node::access::Caller;
     use ringfort_proto::access::rights::Area;
+    use ringfort_runtime::caller::Caller;
 
     fn status(only: &[&str], touches: Touches, uri: &str) -> u16 {
         let only = only.iter().map(|text| Area::parse(text).unwrap()).collect();

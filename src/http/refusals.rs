@@ -7,12 +7,12 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::Response;
 
 use crate::problem::{Problem, ProblemNote};
-use crate::route::Route;
-use crate::{gate, path};
+use crate::route::{Route, is_for_devices};
+use crate::{path, peer};
+use ringfort_admin::access::refusals::table::Shown;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::access::refusals::table::Shown;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_runtime::caller::Caller;
 
 /// What the count needs of a request that the handler consumes.
 pub(super) struct Asked {
@@ -25,9 +25,9 @@ pub(super) struct Asked {
 impl Asked {
     /// `None` for a person at the console, who sees a refusal anyway.
     pub(super) fn of(route: &'static Route, request: &Request, from: Option<IpAddr>) -> Option<Self> {
-        let is_program = gate::is_for_devices(route.need) || request.headers().contains_key(header::AUTHORIZATION);
+        let is_program = is_for_devices(route.need) || request.headers().contains_key(header::AUTHORIZATION);
         is_program.then(|| {
-            let shown = Shown::of(request.extensions().get(), || gate::bearer(request.headers()).map(str::to_owned));
+            let shown = Shown::of(request.extensions().get(), || peer::bearer(request.headers()).map(str::to_owned));
             Self { route, uri: request.uri().clone(), shown, from }
         })
     }
@@ -39,19 +39,19 @@ impl Asked {
         let (Self { route, uri, shown, from }, status) = (self, response.status());
         let Some(ProblemNote { code, detail }) = response.extensions().get() else { return };
         if !is_of_token(status) {
-            let Some(fault) = fault_of(status, code).filter(|_| gate::is_for_devices(route.need)) else { return };
-            node.note_rejection(Rejection { code, fault, text: detail, from: *from, counted: true });
+            let Some(fault) = fault_of(status, code).filter(|_| is_for_devices(route.need)) else { return };
+            node.refusals.note_rejection(Rejection { code, fault, text: detail, from: *from, counted: true });
         }
         let names_bucket = route.path.split('/').nth(3) == Some("{bucket}") || route.path.starts_with("/v1/buckets/");
         let bucket = path::segment(uri.path(), 2).ok().filter(|_| names_bucket);
-        node.refusals().count(code, shown, bucket.as_deref(), *from);
+        node.refusals.count(code, shown, bucket.as_deref(), *from);
     }
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
 pub fn count_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
     if !is_ordinary(problem.status, problem.code) {
-        node.refusals().count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), caller.from);
+        node.refusals.count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), caller.from);
     }
 }
 

@@ -9,19 +9,16 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Router, middleware};
 
-use crate::gate::Peer;
-use crate::problem::Problem;
+use crate::peer::Peer;
+use crate::problem::{IN_RESCUE, Problem};
 use crate::route::{RefusedRequest, Route};
 use crate::{cookie, gate, host, route};
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::rescue::Rescue;
+use ringfort_diagnostics::rescue::Rescue;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
 
 /// What devices are told to wait before they ask a node in rescue again: long enough to go to another one instead.
 const RESCUE_RETRY_AFTER_S: u32 = 30;
-/// The code of [`in_rescue`].
-pub(crate) const IN_RESCUE: &str = "rescue";
-
 /// How a route set answers what is refused in front of its handlers.
 pub type Refuse = fn(&Rescue, Problem, &RefusedRequest) -> Response;
 

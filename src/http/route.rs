@@ -1,26 +1,22 @@
 //! The route table gives each route its handler, required access, metric and summary. The API and the console each
-//! supply rows and an error format. This module joins them into one router behind the gate.
+//! supply rows and an error format.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::MethodRouter;
-use axum::{Router, middleware};
 use futures_util::future::BoxFuture;
-use tower_service::Service;
 
-use crate::gate;
-use crate::gate::Gate;
 use crate::path;
 use crate::problem::Problem;
 use crate::reach::Touches;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::diagnostics::telemetry::Operation;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::telemetry::Operation;
 
 /// One row of the table. `S` is the state of its handlers: a node, or the rescue console of one.
 #[derive(Clone)]
@@ -156,7 +152,7 @@ pub struct Table {
 }
 
 impl Table {
-    fn of(sets: &[RouteSet]) -> Self {
+    pub(crate) fn of(sets: &[RouteSet]) -> Self {
         let rows = |set: &RouteSet| {
             let refuse = set.refuse;
             set.rows.iter().map(move |route| Row { route, refuse })
@@ -173,7 +169,7 @@ impl Table {
     }
 
     /// The row of a request that needs no router, and what answers it.
-    fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
+    pub(crate) fn direct(&self, request: &Request) -> Option<(Row, Direct)> {
         let path = request.uri().path();
         let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
         let (bucket, key) = path.strip_prefix(start)?.split_once('/')?;
@@ -206,45 +202,6 @@ impl Table {
     }
 }
 
-/// All that is served.
-#[derive(Clone)]
-pub struct Served {
-    router: Router,
-    /// None where there are no values to serve.
-    gate: Option<Gate>,
-}
-
-impl From<Router> for Served {
-    fn from(router: Router) -> Self {
-        Self { router, gate: None }
-    }
-}
-
-impl Served {
-    /// The node that serves values; the rescue console has none.
-    pub(super) fn node(&self) -> Option<&Node> {
-        self.gate.as_ref().map(|gate| &gate.node)
-    }
-
-    /// Answers a request.
-    ///
-    /// # Errors
-    /// Never.
-    pub async fn answer(&self, request: Request) -> Result<Response, Infallible> {
-        let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
-        match direct {
-            Some((gate, (row, answer))) => Ok(gate.pass_directly(row, request, answer).await),
-            None => Box::pin(self.router.clone().call(request)).await,
-        }
-    }
-}
-
-/// All route sets behind the gate.
-pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
-    let gate = Gate { node: node.clone(), table: Table::of(&sets) };
-    let router =
-        sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
-    let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
-    let router = router.merge(Router::new().fallback(gate::not_here).with_state(gate.clone()));
-    Served { router, gate: Some(gate) }
+pub(super) fn is_for_devices(need: Need) -> bool {
+    matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
 }

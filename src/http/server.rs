@@ -1,50 +1,44 @@
 //! Listeners and connections: HTTP/1.1 and HTTP/2 over TLS, without it on loopback addresses and on the local control
 //! socket, within limits, and an orderly stop.
 
-use std::cell::RefCell;
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
-use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Request, Response, StatusCode, header};
-use axum::response::IntoResponse;
+use axum::http::Request;
 use bytes::BytesMut;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use ringfort_node::connections::ConnectionLimits;
+use ringfort_runtime::connections::ConnectionLimits;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 
-use crate::answer::Answer;
-use crate::connection::{OpenConnection, Overstayed};
+use crate::connection::Overstayed;
 use crate::connections::{ConnectionSlot, ConnectionTable};
-use crate::gate::Peer;
+use crate::conversation::{Conversation, asked_to_stop};
 use crate::lingering_close::Lingering;
-use crate::problem::Problem;
-use crate::route::Served;
+use crate::peer::Peer;
+use crate::served::Served;
 use crate::tls::Tls;
-use crate::{answer, cors, handover, quick, tls};
+use crate::{handover, quick};
 use ringfort_base::limits::{
     ANSWER_PATIENCE, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
     OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
 use ringfort_base::{open_files, pulse, time};
-use ringfort_node::{Node, worker};
+use ringfort_node::Node;
 use ringfort_proto::diagnostics::alarm::rejections::{Fault, Rejection};
+use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
@@ -70,9 +64,6 @@ const H2_CONNECTION_WINDOW_BYTES: u32 = 512 * 1024;
 
 /// A wait after `accept` failed, as with too many open files: trying again at once would only spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The last that a `Date` can name: its years have four digits.
-const DATE_MS_MAX: u64 = 253_402_300_799_999;
-
 /// Bound listeners, not yet served.
 pub struct Listeners {
     tcp: Vec<(TcpListener, Option<Tls>)>,
@@ -183,8 +174,7 @@ impl Listeners {
     /// Serves until `stop` is true, then lets requests in flight finish, for a while.
     /// Whom it turns away before there is a request, `node` is told.
     pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
-        let limits =
-            node.as_ref().map_or_else(|| ConnectionLimits::of_machine(None), |node| node.permits().connections);
+        let limits = node.as_ref().map_or_else(|| ConnectionLimits::of_machine(None), |node| node.permits.connections);
         let server = Server {
             served: Arc::new(served.into()),
             node,
@@ -295,7 +285,13 @@ impl Server {
 
     fn note_rejection(&self, code: &'static str, text: &str, from: IpAddr) {
         if let Some(node) = &self.node {
-            node.note_rejection(Rejection { code, fault: Fault::Theirs, text, from: Some(from), counted: false });
+            node.refusals.note_rejection(Rejection {
+                code,
+                fault: Fault::Theirs,
+                text,
+                from: Some(from),
+                counted: false,
+            });
         }
     }
 
@@ -374,76 +370,6 @@ trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
 
-/// What all requests of a connection have in common.
-pub(super) struct Conversation {
-    served: Arc<Served>,
-    connections: ConnectionTable,
-    pub(super) connection: Arc<OpenConnection>,
-    peer: Peer,
-    /// As it was when the connection came.
-    standstills: u64,
-}
-
-impl Conversation {
-    /// Answers one request. It counts as begun at once.
-    pub(super) fn answer(
-        &self,
-        mut request: Request<Body>,
-    ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
-        // It may have waited since before the process stood still; the owner waits as long as it takes.
-        let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
-        let (exchange, version, peer) = (self.connection.begin(), request.version(), self.peer);
-        request.extensions_mut().insert(peer);
-        let (served, connections) = (Arc::clone(&self.served), self.connections.clone());
-        async move {
-            if outdated {
-                return Err(io::Error::other("this process stood still; its connections of before are dropped"));
-            }
-            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
-            // Boxed, as its state is large and would be moved from hand to hand.
-            let answering: BoxFuture<'_, _> = Box::pin(served.answer(request));
-            let response = answered(worker::named("request", answering)).await;
-            // This may replace the response with a 503, which needs the headers below too.
-            let mut response = answer::hand_over(&connections, exchange, version, response).await;
-            if let Some(origin) = origin {
-                cors::allow(response.headers_mut(), origin);
-            }
-            response.headers_mut().insert(header::DATE, date());
-            if peer.is_tls() && !peer.is_loopback() {
-                response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
-            }
-            Ok(response)
-        }
-    }
-}
-
-/// The present for `Date`. Hyper's own stands still after the clock was put back, until that is as late as before.
-fn date() -> HeaderValue {
-    thread_local! {
-        static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
-    }
-    let second = time::wall_ms().min(DATE_MS_MAX) / 1000;
-    LAST.with_borrow_mut(|(of, date)| {
-        if *of != second {
-            let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
-            (*of, *date) = (second, HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")));
-        }
-        date.clone()
-    })
-}
-
-/// A panic in a request ends that one, and no other of its connection.
-async fn answered(answering: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
-    match AssertUnwindSafe(answering).catch_unwind().await {
-        Ok(Ok(response)) => response,
-        Err(_panic) => {
-            let detail = "this node failed over the request, and reports why; whether anything was changed is not known; \
-                          a second try may succeed, best on another node";
-            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "panicked", detail).into_response()
-        }
-    }
-}
-
 fn builder() -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -465,11 +391,6 @@ fn builder() -> auto::Builder<TokioExecutor> {
         .max_send_buf_size(H2_PIECE_BYTES)
         .keep_alive_interval(Some(HEAD_READ_TIMEOUT));
     builder
-}
-
-/// Returns when a stop is asked for, or nobody can ask any more.
-pub(super) async fn asked_to_stop(stop: &mut watch::Receiver<bool>) {
-    let _nobody_left = stop.wait_for(|stop| *stop).await;
 }
 
 async fn pause(error: &io::Error) {

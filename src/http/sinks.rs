@@ -4,11 +4,12 @@ use axum::http::Uri;
 
 use crate::path;
 use crate::problem::Problem;
-use ringfort_node::access::Caller;
-use ringfort_node::error::NodeError;
-use ringfort_node::{Node, sinks};
+use ringfort_features::sinks;
+use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::typed_time::{FORMS, Period};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -29,7 +30,7 @@ pub fn name(uri: &Uri, segment: usize) -> Result<String, Problem> {
 /// A 403, or a 404 if there is no such sink.
 pub async fn check_data(node: &Node, caller: &Caller, name: &str) -> Result<(), NodeError> {
     if !caller.may(Need::Data) {
-        node.sinks().view(name, false).await?;
+        node.sinks.view(name, false).await?;
     }
     caller.check(Need::Data)
 }

@@ -1,41 +1,59 @@
 //! The background tasks that run as long as the node does. Each is restarted after a panic.
 
-use crate::control::Control;
-use crate::diagnostics::availability::Availability;
-use crate::documents::DocumentService;
-use crate::indexes::Indexes;
-use crate::kv::backup::Backups;
-use crate::presence::Presence;
-use crate::settings::Configuration;
-use crate::sinks::SinkService;
-use crate::site::SiteService;
-use crate::tasks::TaskService;
-use crate::{Node, worker};
+use crate::Node;
+use ringfort_admin::access::Access;
+use ringfort_admin::access::operators::IdentityFiles;
+use ringfort_admin::update::Updates;
+use ringfort_cluster::durability::Durability;
+use ringfort_cluster::handoff::Handoff;
+use ringfort_cluster::repair::Repair;
+use ringfort_diagnostics::availability::Availability;
+use ringfort_diagnostics::blackbox::BlackBox;
+use ringfort_diagnostics::events::watcher::EventWatcher;
+use ringfort_diagnostics::health::DiskMonitor;
+use ringfort_diagnostics::mail::Mailer;
+use ringfort_diagnostics::series::Sampler;
+use ringfort_diagnostics::snmp::SnmpAgent;
+use ringfort_features::backup::Backups;
+use ringfort_features::documents::DocumentService;
+use ringfort_features::indexes::Indexes;
+use ringfort_features::presence::Presence;
+use ringfort_features::sinks::SinkService;
+use ringfort_features::site::SiteService;
+use ringfort_features::tasks::TaskService;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::worker;
 
 /// Starts them all.
 pub fn keep_all(node: &Node) {
-    kept("ring", node, Node::keep_ring);
-    kept("views", node.control(), Control::follow_views);
-    kept("settings", node.configuration(), Configuration::run);
-    kept("availability", node.availability(), Availability::run);
-    kept("surveys", node, Node::keep_surveyed);
-    kept("repair", node, Node::keep_repaired);
-    kept("events", node, Node::keep_events);
-    kept("standing", node, Node::keep_durability);
-    kept("tombstones", node, Node::keep_purged);
-    kept("clock", node, Node::keep_clock);
-    kept("backups", node.backups(), Backups::run);
-    kept("black box", node, Node::keep_blackbox);
-    kept("operators", node, Node::keep_operators);
-    kept("updates", node, Node::keep_updates);
-    kept("tasks", node.tasks(), TaskService::run);
-    kept("documents", node.documents(), DocumentService::run);
-    kept("indexes", node.indexes(), Indexes::run);
-    kept("presence", node.presence(), Presence::run);
-    kept("sinks", node.sinks(), SinkService::run);
-    kept("site", node.site(), SiteService::run);
-    kept("mail", node, Node::keep_mail);
-    kept("snmp", node, Node::keep_snmp);
+    kept("history", &node.sampler, Sampler::run);
+    kept("figures", &node.black_box, BlackBox::run_figures);
+    kept("health", &node.disk_monitor, DiskMonitor::run);
+    kept("sign-ins", &node.access, Access::run);
+    kept("ring", &node.handoff, Handoff::run);
+    kept("views", &node.control, Control::follow_views);
+    kept("settings", &node.configuration, Configuration::run);
+    kept("availability", &node.availability, Availability::run);
+    kept("surveys", &node.repair, Repair::run_surveys);
+    kept("repair", &node.repair, Repair::run);
+    kept("events", &node.event_watcher, EventWatcher::run);
+    kept("standing", &node.durability, Durability::run);
+    kept("tombstones", &node.repair, Repair::run_purges);
+    let stopping = node.stopping.clone();
+    kept("clock", &node.clock, move |clock| clock.run(stopping.clone()));
+    kept("backups", &node.backups, Backups::run);
+    kept("black box", &node.black_box, BlackBox::run);
+    kept("operators", &node.identity_files, IdentityFiles::run);
+    kept("updates", &node.updates, Updates::run);
+    kept("tasks", &node.tasks, TaskService::run);
+    kept("documents", &node.documents, DocumentService::run);
+    kept("indexes", &node.indexes, Indexes::run);
+    kept("presence", &node.presence, Presence::run);
+    kept("sinks", &node.sinks, SinkService::run);
+    kept("site", &node.site, SiteService::run);
+    kept("mail", &node.mailer, Mailer::run);
+    kept("snmp", &node.snmp, SnmpAgent::run);
 }
 
 fn kept<S, F>(name: &'static str, subsystem: &S, run: impl Fn(S) -> F + Send + 'static)

@@ -7,24 +7,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::assemble::{Stored, assemble};
 use crate::Node;
-use crate::access::certificate::Authority;
-use crate::cluster::announce::{Declaration, Reached};
-use crate::cluster::clock::WallClock;
-use crate::cluster::durability::{DurabilityState, Opened};
-use crate::cluster::join::{Applicant, JoinError};
-use crate::cluster::peers::{Lanes, Post, Way};
-use crate::cluster::{damaged_files, join};
-use crate::diagnostics::drill;
-use crate::diagnostics::telemetry::OPERATIONS;
-use crate::error::NodeError;
+use crate::assemble::{Stored, assemble};
+use crate::dispatch::inbox::Post;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{Stage, WorkerIdentity};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::{flight, rng, time};
+use ringfort_cluster::announce::{Declaration, Reached};
+use ringfort_cluster::durability::Opened;
+use ringfort_cluster::join;
+use ringfort_cluster::join::{Applicant, JoinError};
+use ringfort_cluster::peers::{Lanes, Way};
 use ringfort_config::Config;
 use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group;
@@ -38,6 +34,11 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;
 use ringfort_proto::control;
 use ringfort_proto::control::members::{LayoutCommit, ZONE_DEFAULT};
+use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::clock::WallClock;
+use ringfort_runtime::drill;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::telemetry::OPERATIONS;
 use ringfort_store::data_dir::{DataDir, DataDirError};
 use ringfort_store::identity;
 use ringfort_store::identity::peer::PeerFiles;
@@ -49,10 +50,12 @@ use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::MemoryFile;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
 
-mod assemble;
 mod copies;
+mod damaged_files;
 mod first;
 mod life;
+#[cfg(test)]
+mod tests;
 mod unused;
 
 /// How long a start waits for a data directory that another process holds: one that was killed lets go of it only when
@@ -203,9 +206,9 @@ pub struct OpenNode {
     pub node: Node,
     /// Held as long as the process lives.
     pub dir: DataDir,
-    /// The way to others, for [`Node::keep_members`].
+    /// The way to others, for `Membership::run`.
     pub way: Way,
-    /// What it says of itself, for [`Node::keep_announced`].
+    /// What it says of itself, for `Membership::announce`.
     pub said: Declaration,
 }
 
@@ -246,14 +249,14 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
         life::note_start(&marks, start);
     }
     let life = Life { start, draw: rng::nonzero_u64().map_err(io("asking for randomness"))? };
-    let way = way(&identity_dir, &identity, listener, life)?;
-    let lanes = Arc::new(Lanes { peers: way.peers.clone(), post: Arc::clone(&way.post) });
+    let (way, post) = way(&identity_dir, &identity, listener, life)?;
+    let lanes = Arc::new(Lanes::new(way.peers.clone()));
     let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
     let opened =
         Opened { start, data: 0, control: report.last, others_vote: hold_vote_guard(&group, &identity, &memory) };
     refuse_to_be_deaf(&options, &way, &group.state())?;
     copies::refuse_to_be_outgrown(identity.node, &others, &group.state())?;
-    way.post.group_is(group.clone());
+    post.group_is(group.clone());
     if let Some(peers) = &way.peers {
         know(peers, neighbours, &group.state());
         drill::begin(peers, identity.node);
@@ -271,13 +274,12 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let context_secret = first::begin(&group, &identity).await?.context_secret();
     confirm(&identity_dir, &identity)?;
     let opened = Opened { data: report.last, ..opened };
-    let durability = DurabilityState::begin(memory, opened, &identity, &group.state());
-    let durability = durability.map_err(io("noting how this node stands"))?;
-    let stored = Stored { store, group, marks, durability, clock, context_secret };
+    let stored = Stored { store, group, marks, memory, opened, clock, context_secret };
     let node = assemble(options, identity, authority, stored)?;
-    node.check_disk().map_err(io("looking at free space"))?;
-    node.cluster().joins_by(lanes);
-    way.post.node_is(node.clone());
+    node.disk_monitor.check_disk().map_err(io("looking at free space"))?;
+    lanes.cluster.get_or_init(|| node.cluster.clone());
+    node.cluster.joins_by(lanes);
+    post.node_is(node.clone());
     Ok(OpenNode { node, dir, way, said })
 }
 
@@ -408,16 +410,21 @@ fn begin_life(marks: &MarksFile, start: u64, store: &DiskStore) {
     });
 }
 
-fn way(identity_dir: &Path, identity: &Identity, listener: Option<Settings>, life: Life) -> Result<Way, NodeOpenError> {
+fn way(
+    identity_dir: &Path,
+    identity: &Identity,
+    listener: Option<Settings>,
+    life: Life,
+) -> Result<(Way, Arc<Post>), NodeOpenError> {
     let (post, gossip) = Post::new();
     let post = Arc::new(post);
-    let Some(listener) = listener else { return Ok(Way { peers: None, post, gossip }) };
+    let Some(listener) = listener else { return Ok((Way { peers: None, gossip }, post)) };
     let PeerFiles { authority, certificate, key } = peer::read(identity_dir, identity)?;
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
     let inbox = Arc::clone(&post) as Arc<dyn Inbox>;
     let started = Peers::start(Settings { life: Some(life), ..listener }, &proof, inbox);
     let peers = started.map_err(|source| NodeOpenError::Io { doing: "listening to other nodes", source })?;
-    Ok(Way { peers: Some(peers), post, gossip })
+    Ok((Way { peers: Some(peers), gossip }, post))
 }
 
 async fn open_group(
@@ -441,7 +448,7 @@ async fn open_group(
 }
 
 /// As a voter among others it promises nothing before it knows that it keeps what it promised, which
-/// `node::cluster::durability` finds out. To be called before anybody hears it. Whether there are others.
+/// `cluster::durability` finds out. To be called before anybody hears it. Whether there are others.
 fn hold_vote_guard(group: &Group, identity: &Identity, memory: &MemoryFile) -> bool {
     let others_vote = identity.born && group.has_other_voters();
     if others_vote {

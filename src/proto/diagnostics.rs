@@ -1,5 +1,5 @@
 //! The diagnostic cores turn observations into alarms, events, timeline entries, crash reports and log records.
-//! `node::diagnostics` drives them.
+//! The crate `diagnostics` drives them.
 
 pub mod agree;
 pub mod alarm;

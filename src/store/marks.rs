@@ -3,7 +3,7 @@
 //! not with each write.
 //!
 //! Missed writes are recorded by node and partition, which bounds the file. The exact keys are in memory
-//! (`node::cluster::hints`).
+//! (`runtime::cluster::hints`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 
-use ringfort::node::diagnostics::drill::CUT_FILE;
+use ringfort::runtime::drill::CUT_FILE;
 use serde_json::json;
 
 use crate::support::{Node, call, eventually, send};

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::limits::OPERATION_BUDGET;
 use ringfort::cli::client::{Client, full};
-use ringfort::node::kv::admission::REQUEST_WAIT_MAX;
-use ringfort::node::kv::admission::REQUESTS_MAX;
+use ringfort::runtime::admission::REQUEST_WAIT_MAX;
+use ringfort::runtime::admission::REQUESTS_MAX;
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ringfort::node::diagnostics::logs;
+use ringfort::diagnostics::logs;
 use serde_json::Value;
 
 use crate::cluster::Cluster;

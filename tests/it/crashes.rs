@@ -450,10 +450,8 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
 async fn a_crash_appears_on_the_open_page_that_it_fits() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("drill");
-    let environment = [
-        (ringfort::node::diagnostics::drill::CUT_FILE, file.to_str().unwrap()),
-        ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
-    ];
+    let environment =
+        [(ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
     let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
     let ann = Browser::signed_in(&node, "ann", &["support"]).await;
     let mut fits = ann.stream("/live?view=crashes&kind=panic&regex=made%20this%20task").await;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::cli::client::{Answer, Client};
-use ringfort::node::kv::admission::EVENT_STREAMS_MAX;
-use ringfort::node::kv::admission::OWNER_STREAMS_MAX;
+use ringfort::runtime::admission::EVENT_STREAMS_MAX;
+use ringfort::runtime::admission::OWNER_STREAMS_MAX;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

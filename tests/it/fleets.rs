@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use ringfort::cli::client::{Client, escape};
-use ringfort::node::fleets::jwt::Factory;
-use ringfort::node::fleets::keys;
+use ringfort::features::fleets::jwt::Factory;
+use ringfort::features::fleets::keys;
 use serde_json::{Value, json};
 
 use crate::bundle::unpacked;

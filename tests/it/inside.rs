@@ -1,6 +1,6 @@
 //! How a node is inside, as any node tells it: through the interface for programs and on the pages.
 
-use ringfort::node::diagnostics::logs;
+use ringfort::diagnostics::logs;
 use serde_json::Value;
 
 use crate::cluster_faces::{cluster, get, owned_by};

@@ -9,8 +9,8 @@ use hyper::Method;
 use ringfort::base::id::NodeId;
 use ringfort::base::time;
 use ringfort::cli::client::{Client, Target};
-use ringfort::node::diagnostics::logs;
-use ringfort::node::diagnostics::logs::Logs;
+use ringfort::diagnostics::logs;
+use ringfort::diagnostics::logs::Logs;
 use ringfort::proto::diagnostics::logline::filter::{Filter, Search};
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::proto::diagnostics::logline::{Level, Record};
@@ -430,10 +430,8 @@ async fn p99(node: &Node, seconds: u64) -> Duration {
 /// A node with a bucket, and the file whose words make it log in a storm.
 async fn before_a_storm(dir: &Path) -> (Node, std::path::PathBuf) {
     let file = dir.join("storm");
-    let environment = [
-        (ringfort::node::diagnostics::drill::CUT_FILE, file.to_str().unwrap()),
-        ("RINGFORT_PEER_LISTEN", "127.0.0.1:0"),
-    ];
+    let environment =
+        [(ringfort::runtime::drill::CUT_FILE, file.to_str().unwrap()), ("RINGFORT_PEER_LISTEN", "127.0.0.1:0")];
     let node = Node::start_with(&dir.join("data"), &[], &environment).await;
     assert_eq!(
         call(&node.owner(), "PUT", "/v1/buckets/b", &[], json!({ "kind": "lww" }).to_string()).await.status,

@@ -7,16 +7,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::routing::get;
+use ringfort::admin::access::session::Session;
 use ringfort::base::listen::Listen;
 use ringfort::base::redact::Redacted;
 use ringfort::http::reach::Touches;
 use ringfort::http::route::{Route, RouteSet};
-use ringfort::http::{route, server};
+use ringfort::http::{route, served, server};
 use ringfort::node::Node;
-use ringfort::node::access::Caller;
-use ringfort::node::access::session::Session;
 use ringfort::proto::access::rights::Rights;
 use ringfort::proto::access::scope::{Need, Scope};
+use ringfort::runtime::caller::Caller;
 use ringfort::{api, app, console};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -107,7 +107,7 @@ impl Keys {
     async fn make(node: &Node) -> Self {
         let expired = token(node, "expired", Scope::Admin, Some(1)).await;
         let rights = Rights::new(vec![Scope::Data], ["other"].into_iter()).unwrap();
-        let limited = node.add_token(&Caller::local(), "limited", rights, None).await.unwrap().1;
+        let limited = node.access.add_token(&Caller::local(), "limited", rights, None).await.unwrap().1;
         let (mut tokens, mut sessions) = (Vec::new(), Vec::new());
         for scope in Scope::ALL {
             let name = scope.name().replace(':', "-");
@@ -115,9 +115,9 @@ impl Keys {
             sessions.push((scope, cookie(node, &user(node, &name, scope).await)));
         }
         let left = user(node, "left", Scope::Admin).await;
-        let leaving = node.caller_of_session(left.secret.reveal(), None).unwrap();
-        node.sign_out(&leaving).await.unwrap();
-        eventually("the token expires", async || node.caller_of(&expired, None).is_err().then_some(())).await;
+        let leaving = node.access.caller_of_session(left.secret.reveal(), None).unwrap();
+        node.access.sign_out(&leaving).await.unwrap();
+        eventually("the token expires", async || node.access.caller_of(&expired, None).is_err().then_some(())).await;
         Self {
             expired: bearer(&expired),
             signed_out: cookie(node, &left),
@@ -342,14 +342,14 @@ fn cookie(node: &Node, session: &Session) -> String {
 }
 
 async fn token(node: &Node, name: &str, scope: Scope, ttl_ms: Option<u64>) -> String {
-    let made = node.add_token(&Caller::local(), name, vec![scope].into(), ttl_ms).await.unwrap();
+    let made = node.access.add_token(&Caller::local(), name, vec![scope].into(), ttl_ms).await.unwrap();
     made.1.reveal().clone()
 }
 
 async fn user(node: &Node, name: &str, scope: Scope) -> Session {
     let password = || Redacted::new("tall ships at dawn".to_owned());
-    node.put_user(&Caller::local(), name, password(), vec![scope]).await.unwrap();
-    node.sign_in(name, password(), None).await.unwrap()
+    node.access.put_user(&Caller::local(), name, password(), vec![scope]).await.unwrap();
+    node.access.sign_in(name, password(), None).await.unwrap()
 }
 
 /// Serves these faces in this process until the sender says stop.
@@ -358,7 +358,7 @@ async fn serve(node: &Node, faces: Vec<RouteSet>) -> (SocketAddr, watch::Sender<
     let listeners = server::bind(&[loopback], None, None).await.unwrap();
     let address = listeners.addresses()[0].address;
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(listeners.serve(route::assemble(node.clone(), faces), Some(node.clone()), stopped));
+    let serving = tokio::spawn(listeners.serve(served::assemble(node.clone(), faces), Some(node.clone()), stopped));
     (address, stop, serving)
 }
 

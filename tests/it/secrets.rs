@@ -10,8 +10,8 @@ use hyper::Method;
 use regex_automata::meta;
 use regex_automata::util::syntax;
 use ringfort::cli::client::Client;
-use ringfort::node::diagnostics::drill::CUT_FILE;
-use ringfort::node::diagnostics::logs;
+use ringfort::diagnostics::logs;
+use ringfort::runtime::drill::CUT_FILE;
 use serde_json::json;
 
 use crate::cluster_faces::{get, invite, owned_by};

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use ringfort::admin::access::session::{Session, SignInError};
 use ringfort::base::redact::Redacted;
-use ringfort::node::access::Caller;
-use ringfort::node::access::session::{Session, SignInError};
 use ringfort::node::open::{NodeOptions, OpenNode};
 use ringfort::node::{Node, open};
 use ringfort::proto::access::audit::Via;
 use ringfort::proto::access::scope::{Need, Scope};
+use ringfort::runtime::caller::Caller;
 
 use crate::support;
 use crate::support::{assert_speed, call, command, ended, eventually};
@@ -52,15 +52,15 @@ fn from(address: &str) -> Option<IpAddr> {
 }
 
 async fn add_admin(node: &Node, name: &str) {
-    node.put_user(&Caller::local(), name, secret(PASSWORD), vec![Scope::Admin]).await.unwrap();
+    node.access.put_user(&Caller::local(), name, secret(PASSWORD), vec![Scope::Admin]).await.unwrap();
 }
 
 async fn sign_in(node: &Node, name: &str) -> Session {
-    node.sign_in(name, secret(PASSWORD), from("10.1.1.1")).await.unwrap()
+    node.access.sign_in(name, secret(PASSWORD), from("10.1.1.1")).await.unwrap()
 }
 
 fn is_in(node: &Node, session: &Session) -> bool {
-    node.caller_of_session(session.secret.reveal(), None).is_ok()
+    node.access.caller_of_session(session.secret.reveal(), None).is_ok()
 }
 
 /// Of guesses in a row, six are looked at, and one more after each wait that passed meanwhile: 1 s, 2 s, 4 s and so on.
@@ -101,31 +101,31 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     let (a, b) = (sign_in(node, "ann").await, sign_in(node, "ann").await);
     assert_ne!(a.secret, b.secret);
     assert!(a.secret.reveal().len() == 43 && !format!("{a:?}").contains(a.secret.reveal()));
-    let caller = node.caller_of_session(a.secret.reveal(), from("10.1.1.9")).unwrap();
+    let caller = node.access.caller_of_session(a.secret.reveal(), from("10.1.1.9")).unwrap();
     assert_eq!((&*caller.name, caller.via, caller.may(Need::Admin)), ("ann", Via::Session, true));
     assert!(!caller.may(Need::Owner));
 
-    node.sign_out(&caller).await.unwrap();
+    node.access.sign_out(&caller).await.unwrap();
     assert!(!is_in(node, &a) && is_in(node, &b));
-    node.sign_out(&caller).await.unwrap();
+    node.access.sign_out(&caller).await.unwrap();
 
     // What a user may do is looked up at each request.
-    node.set_scopes(&Caller::local(), "ann", vec![Scope::Data]).await.unwrap();
-    let caller = node.caller_of_session(b.secret.reveal(), None).unwrap();
+    node.access.set_scopes(&Caller::local(), "ann", vec![Scope::Data]).await.unwrap();
+    let caller = node.access.caller_of_session(b.secret.reveal(), None).unwrap();
     assert!(!caller.may(Need::Admin) && caller.may(Need::Data));
 
     let other = sign_in(node, "bob").await;
-    node.put_user(&Caller::local(), "ann", secret("another fine morning"), vec![Scope::Admin]).await.unwrap();
+    node.access.put_user(&Caller::local(), "ann", secret("another fine morning"), vec![Scope::Admin]).await.unwrap();
     assert!(!is_in(node, &b), "its password is another one now");
     assert!(is_in(node, &other));
-    assert!(matches!(node.sign_in("ann", secret(PASSWORD), from("10.1.1.2")).await, Err(SignInError::Wrong)));
-    let again = node.sign_in("ann", secret("another fine morning"), from("10.1.1.2")).await.unwrap();
+    assert!(matches!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.2")).await, Err(SignInError::Wrong)));
+    let again = node.access.sign_in("ann", secret("another fine morning"), from("10.1.1.2")).await.unwrap();
     close(opened).await;
 
     let opened = open(dir.path()).await;
     let node = &opened.node;
     assert!(is_in(node, &again) && is_in(node, &other) && !is_in(node, &a) && !is_in(node, &b), "also after a restart");
-    node.remove_user(&Caller::local(), "bob").await.unwrap();
+    node.access.remove_user(&Caller::local(), "bob").await.unwrap();
     assert!(!is_in(node, &other));
     let stored = std::fs::read_dir(dir.path().join("data/control")).unwrap();
     for file in stored.map(|file| std::fs::read(file.unwrap().path()).unwrap()) {
@@ -142,28 +142,29 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
     let node = &opened.node;
     add_admin(node, "ann").await;
     let (here, elsewhere) = (sign_in(node, "ann").await, sign_in(node, "ann").await);
-    let caller = node.caller_of_session(here.secret.reveal(), from("10.1.1.1")).unwrap();
-    let change =
-        async |caller: &Caller, old: &str, new: &str| node.change_own_password(caller, secret(old), secret(new)).await;
+    let caller = node.access.caller_of_session(here.secret.reveal(), from("10.1.1.1")).unwrap();
+    let change = async |caller: &Caller, old: &str, new: &str| {
+        node.access.change_own_password(caller, secret(old), secret(new)).await
+    };
     let wrong = change(&caller, "not it at all", "another fine morning").await;
     assert!(matches!(wrong, Err(SignInError::WrongCurrent)), "{wrong:?}");
     assert!(matches!(change(&caller, PASSWORD, "password1").await, Err(SignInError::Node(_))));
     assert!(matches!(change(&Caller::local(), PASSWORD, "another fine morning").await, Err(SignInError::Node(_))));
     assert!(is_in(node, &here) && is_in(node, &elsewhere), "nothing was changed");
-    let made = node.users()[0].made.clone();
+    let made = node.access.users()[0].made.clone();
     let now = change(&caller, PASSWORD, "another fine morning").await.unwrap();
     assert!(is_in(node, &now) && !is_in(node, &here) && !is_in(node, &elsewhere));
-    assert_eq!((&node.users()[0].made, node.users()[0].sessions), (&made, 1));
-    let state = node.state();
+    assert_eq!((&node.access.users()[0].made, node.access.users()[0].sessions), (&made, 1));
+    let state = node.control.state();
     let told = state.audit.entries().next_back().unwrap();
     assert_eq!((told.what.as_str(), told.by.name.as_str(), told.by.via), (CHANGED, "ann", Via::Session));
-    node.sign_in("ann", secret("another fine morning"), from("10.1.1.1")).await.unwrap();
+    node.access.sign_in("ann", secret("another fine morning"), from("10.1.1.1")).await.unwrap();
 
     // Whoever has only links has nothing to change.
-    node.set_scopes(&Caller::local(), "kiosk", vec![Scope::DeviceRead]).await.unwrap();
-    let link = node.make_link(&Caller::local(), "kiosk", Duration::from_secs(60)).await.unwrap();
-    let kiosk = node.use_link(link.code.reveal(), None).await.unwrap();
-    let kiosk = node.caller_of_session(kiosk.secret.reveal(), None).unwrap();
+    node.access.set_scopes(&Caller::local(), "kiosk", vec![Scope::DeviceRead]).await.unwrap();
+    let link = node.access.make_link(&Caller::local(), "kiosk", Duration::from_secs(60)).await.unwrap();
+    let kiosk = node.access.use_link(link.code.reveal(), None).await.unwrap();
+    let kiosk = node.access.caller_of_session(kiosk.secret.reveal(), None).unwrap();
     let refused = change(&kiosk, "!", "another fine morning").await.unwrap_err().to_string();
     assert!(refused.contains("have no password") && refused.ends_with("nothing was changed"), "{refused}");
     close(opened).await;
@@ -176,23 +177,24 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     let node = &opened.node;
     add_admin(node, "ann").await;
     let stolen = sign_in(node, "ann").await;
-    let thief = node.caller_of_session(stolen.secret.reveal(), from("10.6.6.6")).unwrap();
+    let thief = node.access.caller_of_session(stolen.secret.reveal(), from("10.6.6.6")).unwrap();
     let (mut outcomes, began) = (Vec::new(), Instant::now());
     for guess in 0..50 {
         let guess = secret(&format!("guess {guess}"));
-        outcomes.push(node.change_own_password(&thief, guess, secret("another fine morning")).await.unwrap_err());
+        outcomes
+            .push(node.access.change_own_password(&thief, guess, secret("another fine morning")).await.unwrap_err());
     }
     let wrong = outcomes.iter().filter(|error| matches!(error, SignInError::WrongCurrent)).count();
     few_were_looked_at(wrong, began.elapsed());
     guess_until_the_wait_is_long(async || {
-        node.change_own_password(&thief, secret("a guess"), secret("another fine morning")).await.unwrap_err()
+        node.access.change_own_password(&thief, secret("a guess"), secret("another fine morning")).await.unwrap_err()
     })
     .await;
     // The same count as that of the sign-in, and nobody else's.
-    let there = node.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
+    let there = node.access.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(there, Err(SignInError::TooMany { .. })));
-    assert!(node.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.is_ok());
-    let state = node.state();
+    assert!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.is_ok());
+    let state = node.control.state();
     assert!(state.audit.entries().any(|entry| entry.what.contains("failed to sign in as `ann`")));
     close(opened).await;
 }
@@ -202,36 +204,36 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
     let dir = tempfile::tempdir().unwrap();
     let opened = open(dir.path()).await;
     let node = &opened.node;
-    assert!(node.is_unclaimed());
-    let code = node.claim_code().unwrap().unwrap().reveal().clone();
-    assert_eq!(node.claim_code().unwrap().unwrap().reveal(), &code, "the same until it is used");
-    let wrong = node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await;
+    assert!(node.access.is_unclaimed());
+    let code = node.access.claim_code().unwrap().unwrap().reveal().clone();
+    assert_eq!(node.access.claim_code().unwrap().unwrap().reveal(), &code, "the same until it is used");
+    let wrong = node.access.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(wrong, Err(SignInError::WrongCode)));
-    let weak = node.claim(&code, "ann", secret("password1"), from("10.1.1.1")).await;
-    assert!(matches!(weak, Err(SignInError::Node(_))) && node.is_unclaimed());
+    let weak = node.access.claim(&code, "ann", secret("password1"), from("10.1.1.1")).await;
+    assert!(matches!(weak, Err(SignInError::Node(_))) && node.access.is_unclaimed());
 
     let mut visitors = Vec::new();
     for visitor in 0..8 {
         let (node, code) = (node.clone(), code.clone());
         let from = from(&format!("10.1.1.{visitor}"));
         visitors.push(tokio::spawn(async move {
-            node.claim(&code.to_lowercase(), &format!("user{visitor}"), secret(PASSWORD), from).await
+            node.access.claim(&code.to_lowercase(), &format!("user{visitor}"), secret(PASSWORD), from).await
         }));
     }
     let mut winners = Vec::new();
     for visitor in visitors {
         winners.extend(visitor.await.unwrap().ok());
     }
-    assert_eq!((winners.len(), node.users().len()), (1, 1));
-    assert!(is_in(node, &winners[0]) && node.users()[0].name == winners[0].user);
-    let caller = node.caller_of_session(winners[0].secret.reveal(), None).unwrap();
-    assert!(caller.may(Need::Admin) && !node.is_unclaimed());
-    assert!(node.claim_code().unwrap().is_none());
+    assert_eq!((winners.len(), node.access.users().len()), (1, 1));
+    assert!(is_in(node, &winners[0]) && node.access.users()[0].name == winners[0].user);
+    let caller = node.access.caller_of_session(winners[0].secret.reveal(), None).unwrap();
+    assert!(caller.may(Need::Admin) && !node.access.is_unclaimed());
+    assert!(node.access.claim_code().unwrap().is_none());
     // Also not when the first user is gone again.
-    node.remove_user(&Caller::local(), &winners[0].user).await.unwrap();
-    let late = node.claim(&code, "eve", secret(PASSWORD), from("10.1.2.1")).await;
+    node.access.remove_user(&Caller::local(), &winners[0].user).await.unwrap();
+    let late = node.access.claim(&code, "eve", secret(PASSWORD), from("10.1.2.1")).await;
     assert!(matches!(late, Err(SignInError::WrongCode)));
-    assert_ne!(node.claim_code().unwrap().unwrap().reveal(), &code);
+    assert_ne!(node.access.claim_code().unwrap().unwrap().reveal(), &code);
     close(opened).await;
 }
 
@@ -240,19 +242,21 @@ async fn guessing_the_claim_code_costs_waits() {
     let dir = tempfile::tempdir().unwrap();
     let opened = open(dir.path()).await;
     let node = &opened.node;
-    let code = node.claim_code().unwrap().unwrap().reveal().clone();
+    let code = node.access.claim_code().unwrap().unwrap().reveal().clone();
     let (mut outcomes, began) = (Vec::new(), Instant::now());
     for _ in 0..50 {
-        outcomes.push(node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err());
+        outcomes.push(
+            node.access.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err(),
+        );
     }
     let wrong = outcomes.iter().filter(|error| matches!(error, SignInError::WrongCode)).count();
     few_were_looked_at(wrong, began.elapsed());
     guess_until_the_wait_is_long(async || {
-        node.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err()
+        node.access.claim("AAAA-AAAA-AAAA-AAAA", "eve", secret(PASSWORD), from("10.6.6.6")).await.unwrap_err()
     })
     .await;
-    assert!(node.claim(&code, "eve", secret(PASSWORD), from("10.6.6.6")).await.is_err());
-    node.claim(&code, "ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap();
+    assert!(node.access.claim(&code, "eve", secret(PASSWORD), from("10.6.6.6")).await.is_err());
+    node.access.claim(&code, "ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap();
     close(opened).await;
 }
 
@@ -263,21 +267,24 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
     let node = &opened.node;
     let owner = Caller::local();
     let (long, at_once) = (Duration::from_secs(60), Duration::ZERO);
-    assert!(node.make_link(&owner, "nobody", long).await.is_err());
-    assert!(node.set_scopes(&owner, "dev", vec![Scope::Admin]).await.unwrap(), "a user without a password");
+    assert!(node.access.make_link(&owner, "nobody", long).await.is_err());
+    assert!(node.access.set_scopes(&owner, "dev", vec![Scope::Admin]).await.unwrap(), "a user without a password");
     for password in ["", "!", PASSWORD] {
-        assert!(matches!(node.sign_in("dev", secret(password), from("10.1.1.1")).await, Err(SignInError::Wrong)));
+        assert!(matches!(
+            node.access.sign_in("dev", secret(password), from("10.1.1.1")).await,
+            Err(SignInError::Wrong)
+        ));
     }
-    let link = node.make_link(&owner, "dev", long).await.unwrap();
-    let session = node.use_link(link.code.reveal(), from("10.1.1.2")).await.unwrap();
+    let link = node.access.make_link(&owner, "dev", long).await.unwrap();
+    let session = node.access.use_link(link.code.reveal(), from("10.1.1.2")).await.unwrap();
     assert!(is_in(node, &session) && session.user == "dev");
-    let again = node.use_link(link.code.reveal(), from("10.1.1.2")).await;
+    let again = node.access.use_link(link.code.reveal(), from("10.1.1.2")).await;
     assert!(matches!(again, Err(SignInError::WrongCode)));
-    let ended = node.make_link(&owner, "dev", at_once).await.unwrap();
-    assert!(matches!(node.use_link(ended.code.reveal(), from("10.1.1.2")).await, Err(SignInError::WrongCode)));
-    let orphan = node.make_link(&owner, "dev", long).await.unwrap();
-    node.remove_user(&owner, "dev").await.unwrap();
-    assert!(node.use_link(orphan.code.reveal(), from("10.1.1.3")).await.is_err());
+    let ended = node.access.make_link(&owner, "dev", at_once).await.unwrap();
+    assert!(matches!(node.access.use_link(ended.code.reveal(), from("10.1.1.2")).await, Err(SignInError::WrongCode)));
+    let orphan = node.access.make_link(&owner, "dev", long).await.unwrap();
+    node.access.remove_user(&owner, "dev").await.unwrap();
+    assert!(node.access.use_link(orphan.code.reveal(), from("10.1.1.3")).await.is_err());
     close(opened).await;
 }
 
@@ -295,7 +302,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         let node = node.clone();
         let name = if guess % 2 == 0 { "ann".to_owned() } else { format!("user{guess}") };
         guesses.push(tokio::spawn(async move {
-            node.sign_in(&name, secret(&format!("wrong {guess}")), from("10.6.6.6")).await.unwrap_err()
+            node.access.sign_in(&name, secret(&format!("wrong {guess}")), from("10.6.6.6")).await.unwrap_err()
         }));
     }
     let (mut wrong, mut too_many) = (0, 0);
@@ -311,17 +318,19 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     }
     assert!((20..=30).contains(&wrong) && wrong + too_many == 1000, "{wrong} looked at, {too_many} not");
     eventually("a further guess is looked at", async || {
-        let guess = node.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await;
+        let guess = node.access.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await;
         matches!(guess, Err(SignInError::Wrong)).then_some(())
     })
     .await;
     // The right password has to wait there too.
-    guess_until_the_wait_is_long(async || node.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await.unwrap_err())
-        .await;
-    let there = node.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
+    guess_until_the_wait_is_long(async || {
+        node.access.sign_in("nobody", secret("wrong"), from("10.6.6.6")).await.unwrap_err()
+    })
+    .await;
+    let there = node.access.sign_in("ann", secret(PASSWORD), from("10.6.6.6")).await;
     assert!(matches!(there, Err(SignInError::TooMany { .. })));
     // It gets in from anywhere else.
-    assert!(is_in(node, &node.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap()));
+    assert!(is_in(node, &node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.unwrap()));
 
     // One after another from ever new addresses, which no wait slows down: text and time tell nothing.
     let (mut took, mut worked) = ([Vec::new(), Vec::new()], [Vec::new(), Vec::new()]);
@@ -330,7 +339,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         let (known, name) = if guess.count_ones() % 2 == 0 { (0, "ann") } else { (1, "nobody") };
         let address = format!("10.2.{guess}.1");
         let (begun, before) = (Instant::now(), processor_time());
-        let refused = node.sign_in(name, secret("wrong again"), from(&address)).await.unwrap_err();
+        let refused = node.access.sign_in(name, secret("wrong again"), from(&address)).await.unwrap_err();
         took[known].push(begun.elapsed());
         worked[known].push(processor_time() - before);
         assert_eq!(refused.to_string(), "the name or the password is not right; you are not signed in");
@@ -341,7 +350,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     eprintln!("a wrong password takes {known:.1} ms for a known name, {unknown:.1} ms for an unknown one");
     assert_speed((0.67..1.5).contains(&(known / unknown)), format!("{known:.1} ms and {unknown:.1} ms"));
 
-    let state = node.state();
+    let state = node.control.state();
     let told: Vec<&str> = state.audit.entries().map(|entry| entry.what.as_str()).collect();
     assert!(told.iter().any(|what| what.starts_with("1 failed to sign in as ")), "{told:?}");
     assert!(told.contains(&"signs in with a password"));
@@ -391,17 +400,17 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
     let dir = tempfile::tempdir().unwrap();
     let open = open(dir.path()).await;
     let (node, owner) = (open.node.clone(), Caller::local());
-    let add = async |scope| node.set_scopes(&owner, "bob", vec![scope]).await.unwrap();
-    let link = async || node.make_link(&owner, "bob", Duration::from_secs(60)).await.unwrap().code;
+    let add = async |scope| node.access.set_scopes(&owner, "bob", vec![scope]).await.unwrap();
+    let link = async || node.access.make_link(&owner, "bob", Duration::from_secs(60)).await.unwrap().code;
     add(Scope::Data).await;
     let of_another_bob = link().await;
-    node.remove_user(&owner, "bob").await.unwrap();
+    node.access.remove_user(&owner, "bob").await.unwrap();
     add(Scope::Admin).await;
-    assert!(matches!(node.use_link(of_another_bob.reveal(), None).await, Err(SignInError::WrongCode)));
+    assert!(matches!(node.access.use_link(of_another_bob.reveal(), None).await, Err(SignInError::WrongCode)));
     let before = link().await;
-    node.set_password(&owner, "bob", secret("tall ships at dawn")).await.unwrap();
-    assert!(matches!(node.use_link(before.reveal(), None).await, Err(SignInError::WrongCode)));
-    assert!(node.use_link(link().await.reveal(), None).await.is_ok());
-    assert!(node.set_password(&owner, "carl", secret("tall ships at dawn")).await.is_err());
+    node.access.set_password(&owner, "bob", secret("tall ships at dawn")).await.unwrap();
+    assert!(matches!(node.access.use_link(before.reveal(), None).await, Err(SignInError::WrongCode)));
+    assert!(node.access.use_link(link().await.reveal(), None).await.is_ok());
+    assert!(node.access.set_password(&owner, "carl", secret("tall ships at dawn")).await.is_err());
     close(open).await;
 }

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use ringfort::node::diagnostics::drill::CUT_FILE;
 use ringfort::proto::diagnostics::logline::text::is_harmless;
+use ringfort::runtime::drill::CUT_FILE;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 

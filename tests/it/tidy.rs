@@ -1,27 +1,30 @@
 //! Rules about the sources and manifests that the compiler does not check.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 620;
 
-/// Lower this when a subsystem gets a struct of its own. Never raise it.
-const FILES_WITH_NODE_METHODS: usize = 80;
-
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 11] = [
+const LAYERS: [(&str, &str); 17] = [
     ("base", ""),
     ("proto", "base"),
     ("store", "base proto"),
     ("net", "base proto"),
     ("config", "base proto"),
     ("control", "base proto store"),
-    ("node", "base config control net proto store"),
-    ("http", "base node proto"),
-    ("api", "base http node proto"),
-    ("console", "base config http node proto"),
-    ("cli", "base config net node proto store"),
+    ("runtime", "base config control net proto store"),
+    ("kv", "base proto runtime store"),
+    ("features", "base config control kv net proto runtime store"),
+    ("cluster", "base control kv net proto runtime store"),
+    ("admin", "base cluster features net proto runtime store"),
+    ("diagnostics", "admin base cluster config control features kv net proto runtime store"),
+    ("node", "admin base cluster config control diagnostics features kv net proto runtime store"),
+    ("http", "admin base diagnostics features node proto runtime"),
+    ("api", "admin base cluster diagnostics features http kv node proto runtime"),
+    ("console", "admin base cluster config diagnostics features http kv node proto runtime"),
+    ("cli", "admin base cluster config diagnostics features net proto runtime store"),
 ];
 
 fn sources() -> Vec<(String, String)> {
@@ -76,17 +79,38 @@ fn every_file_says_what_it_owns_and_fits_a_sitting() {
 }
 
 #[test]
-fn no_further_file_adds_methods_to_node() {
-    let sources = sources();
-    let count = sources.iter().filter(|(_, text)| text.contains("\nimpl Node {")).count();
-    assert_eq!(count, FILES_WITH_NODE_METHODS, "a new subsystem is a struct of its own: see ARCHITECTURE.md");
+fn node_only_holds_its_parts_and_dispatches_messages() {
+    let files = sources().into_iter().filter(|(_, text)| text.contains("\nimpl Node {")).map(|(file, _)| file);
+    let files: Vec<_> = files.filter(|file| !file.ends_with("/tests.rs")).collect();
+    assert_eq!(files, ["src/node/dispatch.rs", "src/node/lib.rs"], "a subsystem is a struct of its own");
+}
+
+#[test]
+fn the_modules_of_http_import_each_other_in_no_circle() {
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+    for (file, text) in sources() {
+        let Some(module) = file.strip_prefix("src/http/").and_then(|name| name.split(['.', '/']).next()) else {
+            continue;
+        };
+        let used = text.split("crate::").skip(1).flat_map(|path| match path.strip_prefix('{') {
+            Some(list) => list.split('}').next().unwrap().split(',').map(str::trim).collect(),
+            None => vec![path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()],
+        });
+        imports.entry(module.to_owned()).or_default().extend(used.filter(|used| *used != module).map(str::to_owned));
+    }
+    assert!(imports["gate"].contains("route"), "{imports:?}");
+    while let Some(leaf) = imports.iter().find(|(_, used)| !used.iter().any(|it| imports.contains_key(it))) {
+        let leaf = leaf.0.clone();
+        imports.remove(&leaf);
+    }
+    assert_eq!(imports, BTreeMap::new());
 }
 
 #[test]
 fn one_function_mints_versions() {
     let mints = |text: &str| text.contains("apply::apply(") || text.contains("apply::remint(");
-    let files = sources().into_iter().filter(|(file, text)| file.starts_with("src/node/") && mints(text));
-    assert_eq!(files.map(|(file, _)| file).collect::<Vec<_>>(), ["src/node/kv/mint.rs"]);
+    let files = sources().into_iter().filter(|(file, text)| !file.starts_with("src/proto/") && mints(text));
+    assert_eq!(files.map(|(file, _)| file).collect::<Vec<_>>(), ["src/kv/mint.rs"]);
 }
 
 /// The keys of one table of the manifest in `dir`.

@@ -210,7 +210,7 @@ async fn who_shows_the_right_authority_beside_a_certificate_of_another_is_refuse
     let (right, other) = (Authority::new("Right"), Authority::new("Right"));
     let good_pair = right.issue();
     let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
-    let fingerprint = ringfort::node::access::certificate::fingerprint(&der(&right.pem()));
+    let fingerprint = ringfort::runtime::certificate::fingerprint(&der(&right.pem()));
     for (pair, code, says) in [
         (&other.issue(), 77, "does not come from the authority with that fingerprint"),
         // The same server with a certificate of its authority's is trusted, and then has no /v1/ca.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use ringfort::cli::client::{Client, full};
-use ringfort::node::diagnostics::status::TARGET;
+use ringfort::runtime::program::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;
 use zipsign_api::keys::encode_verifying_key;

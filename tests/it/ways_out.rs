@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use ringfort::base::{codec, rng, time};
-use ringfort::node::diagnostics::logs::read_mark;
+use ringfort::diagnostics::logs::read_mark;
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::proto::diagnostics::logline::{Level, Record};
 use ringfort::store::logbook::{Bounds, Writer};

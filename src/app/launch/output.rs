@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::process::Command;
 use tokio::sync::oneshot;
 
-use ringfort_node::diagnostics::crashes::whole_program;
-use ringfort_node::diagnostics::logs;
+use ringfort_diagnostics::crashes::whole_program;
+use ringfort_diagnostics::logs;
 
 const LINES_KEPT: usize = 50;
 /// A longer line counts as several.

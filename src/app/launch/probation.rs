@@ -9,7 +9,7 @@ use serde_json::Value;
 use ringfort_base::limits::PROBATION;
 use ringfort_base::time;
 use ringfort_cli::client::{Client, escape};
-use ringfort_node::diagnostics::inside::procfs;
+use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
 /// A start after an orderly stop takes a second; one after a power cut reads its journal first.

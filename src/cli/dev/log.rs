@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::output;
-use ringfort_node::worker;
+use ringfort_runtime::worker;
 
 /// Bytes of each of the two files into which `ringfort dev` puts what one node prints: days of a node at rest.
 const DEV_LOG_BYTES_MAX: u64 = 8 * 1024 * 1024;

@@ -6,8 +6,8 @@ use serde_json::json;
 use crate::client::{Client, Target};
 use crate::output::{self, Failure};
 use ringfort_base::exit::Exit;
-use ringfort_node::fleets::jwt::Factory;
-use ringfort_node::fleets::keys;
+use ringfort_features::fleets::jwt::Factory;
+use ringfort_features::fleets::keys;
 use ringfort_proto::access::fleet::{ID, RATE_MAX};
 
 pub struct Fleet {

@@ -15,7 +15,7 @@ use crate::output::{Done, Failure};
 use crate::tasks::{print_table, read};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
-use ringfort_node::sinks::view::{HourView, IdsView};
+use ringfort_features::sinks::view::{HourView, IdsView};
 use ringfort_proto::log::entry;
 
 /// How far the balance reaches back.

@@ -17,7 +17,7 @@ use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::{rng, time};
-use ringfort_node::sinks::view::{BatchView, SinkView};
+use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_proto::log::pace::{Load, Pace};
 
 /// Longer than any wait that a request asks for.

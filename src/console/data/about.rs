@@ -6,8 +6,8 @@ use axum::http::StatusCode;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
-use ringfort_node::kv::buckets::BucketOptions;
 use ringfort_proto::kv::bucket::Class;
+use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -65,7 +65,7 @@ struct About {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.control().bucket_view(&bucket).await?;
+    node.control.bucket_view(&bucket).await?;
     let done = page::done(&parts.uri, &[("changed", "The bucket is changed.")])?;
     draw(
         &node,
@@ -82,7 +82,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 /// # Errors
 /// Where the bucket is gone.
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
-    let view = node.control().bucket_here(bucket)?;
+    let view = node.control.bucket_here(bucket)?;
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(time::short_duration);
     let stored =
@@ -97,7 +97,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         life: promise::life(definition.ttl_ms),
         promise: promise::of(definition),
         columns: view.columns.clone(),
-        strong_fields: node.state().schema(view.id).strong.iter().cloned().collect(),
+        strong_fields: node.control.state().schema(view.id).strong.iter().cloned().collect(),
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: definition.kind != Kind::Register,
@@ -123,12 +123,12 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     // A change must not create a bucket that somebody has just removed.
-    node.control().bucket_view(&bucket).await?;
+    node.control.bucket_view(&bucket).await?;
     let changed = async {
         let Change { n, r, w, ttl, class } = FIELDS.document(&form)?;
         let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
         let options = BucketOptions { n, r, w, ttl_ms, class, ..BucketOptions::default() };
-        Ok::<_, Problem>(node.control().put_bucket(&visit.caller, &bucket, options).await?)
+        Ok::<_, Problem>(node.control.put_bucket(&visit.caller, &bucket, options).await?)
     };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{}/about?done=changed", data::bucket_url(&bucket)))),
@@ -153,7 +153,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) ->
         };
         return draw(&node, &visit, StatusCode::UNPROCESSABLE_ENTITY, &bucket, &origin, said);
     }
-    node.remove_bucket(&visit.caller, &bucket).await?;
+    node.keys.remove_bucket(&visit.caller, &bucket).await?;
     Ok(page::see_other(&format!("{}?removed={}", data::BUCKETS, data::escape(bucket.as_bytes()))))
 }
 

@@ -8,10 +8,10 @@ use crate::data::promise;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
 use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_diagnostics::activity::Activity;
+use ringfort_diagnostics::series::Range;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::activity::Activity;
-use ringfort_node::diagnostics::series::Range;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::BucketSize;
 
@@ -46,8 +46,8 @@ struct Row {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["after", "removed"])?;
     let (after, removed) = (query.text("after")?, query.text("removed")?.map(str::to_owned));
-    let buckets = node.buckets();
-    let activity = node.activity(Range::Fine).await;
+    let buckets = node.control.buckets();
+    let activity = node.activities.recent(Range::Fine).await;
     let behind = buckets.iter().filter(|(name, _)| after.is_none_or(|after| name.as_str() > after));
     let mut rows: Vec<Row> =
         behind.take(PAGE_ROWS_MAX + 1).map(|(name, bucket)| row(name, bucket, &activity)).collect();

@@ -21,12 +21,12 @@ use ringfort_base::limits::{CONTENT_TYPE_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_M
 use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Content};
+use ringfort_runtime::error::NodeError;
 
 /// Bytes of a text that can be edited in a page; larger ones are changed in an editor and put.
 const EDIT_BYTES_MAX: usize = 24 * 1024;
@@ -238,7 +238,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         Err(wrong) => return again(wrong, editor),
     };
     // What was deleted before left its context behind; the new value replaces the tombstone.
-    let before = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
+    let before = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
     let base = Base { state: String::new(), context: Base::of(before.as_ref()).context };
     let url = data::key_url(&bucket, "key", key.as_bytes());
     let editor = Editor { key: None, action: url.clone(), cancel: url, base, ..editor };
@@ -255,7 +255,7 @@ pub async fn save(State(node): State<Node>, visit: Visit, request: Request) -> A
     match editor.action() {
         Ok(change) => write(&node, &visit, &parts, subject, change, editor).await,
         Err(wrong) => {
-            let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+            let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
             let editor = Editor { wrong: Some(wrong), ..editor };
             let asked = subject.asked(&node, &visit, &parts, None, Some(editor));
             value::draw(&node, StatusCode::UNPROCESSABLE_ENTITY, asked, value.as_ref())
@@ -272,7 +272,7 @@ pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> A
     let Ok(number) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request("bad_form", "which value to keep is not a number; nothing was changed").into());
     };
-    let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let now = Base::of(value.as_ref());
     let kept = value.as_ref().and_then(|value| Some((value.object.live(value.now_ms).nth(number)?, value.now_ms)));
     let chosen = kept.and_then(|(sibling, now_ms)| {
@@ -352,7 +352,7 @@ async fn write(
         Ok(()) => Ok(subject.seen("saved")),
         Err(error) if is_conflict(&error) => conflict(node, visit, parts, &subject, Some(editor)).await,
         Err(unfit @ (NodeError::BadPatch(_) | NodeError::Refused(Refusal::Field { .. }))) => {
-            let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+            let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
             let editor = Editor { wrong: Some(show::sentence(&unfit.to_string())), ..editor };
             value::draw(
                 node,
@@ -375,8 +375,8 @@ async fn store(
     let context = Some(base.context.clone()).filter(|context| !context.is_empty());
     let options = WriteOptions { context, ttl_ms, ..WriteOptions::default() };
     let (bucket, key) = (&subject.bucket, subject.key.clone());
-    node.keys().put_unchanged(bucket, key, action, base.state.clone(), options).await?;
-    node.note_edit(&visit.caller, bucket, &subject.key).await;
+    node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
+    node.control.note_edit(&visit.caller, bucket, &subject.key).await;
     Ok(())
 }
 
@@ -392,7 +392,7 @@ async fn conflict(
     subject: &Subject,
     typed: Option<Editor>,
 ) -> Result<Response, Refused> {
-    let value = node.keys().get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let base = Base::of(value.as_ref());
     let there = if base.state.is_empty() { "it has no value any more" } else { "what is there now is shown below" };
     let offer = if typed.is_some() {

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use ringfort_base::time;
+use ringfort_features::indexes::query::Query;
+use ringfort_kv::list::{Found, Range};
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::indexes::query::Query;
-use ringfort_node::kv::list::{Found, Range};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::error::NodeError;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -42,10 +42,10 @@ impl Column {
 /// # Errors
 /// There is no such bucket.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
-    let Bucket { id, columns: mut names, .. } = node.control().bucket_view(bucket).await?;
+    let Bucket { id, columns: mut names, .. } = node.control.bucket_view(bucket).await?;
     if names.is_empty() {
         let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        let values = node.keys().list_values(bucket, all, SAMPLE).await.map(|(_, values)| values).unwrap_or_default();
+        let values = node.keys.list_values(bucket, all, SAMPLE).await.map(|(_, values)| values).unwrap_or_default();
         let objects = values
             .iter()
             .flatten()
@@ -54,7 +54,9 @@ pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError
     }
     names.retain(|name| name.len() <= NAME_BYTES_MAX);
     let mut all: Vec<_> = names.into_iter().take(COLUMNS_MAX).map(|name| Column::of(&[name])).collect();
-    for path in node.state().schema(id).indexes.values().filter_map(|index| pointer::of_field(&index.field).ok()) {
+    for path in
+        node.control.state().schema(id).indexes.values().filter_map(|index| pointer::of_field(&index.field).ok())
+    {
         let column = Column::of(&path);
         if !all.contains(&column) {
             all.push(column);
@@ -107,8 +109,8 @@ pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
 impl Filter<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
-        let (id, field) = (node.control().bucket_here(self.bucket).ok()?.id, pointer::join(self.path.as_ref()?));
-        let state = node.state();
+        let (id, field) = (node.control.bucket_here(self.bucket).ok()?.id, pointer::join(self.path.as_ref()?));
+        let state = node.control.state();
         state
             .schema(id)
             .indexes
@@ -133,7 +135,7 @@ impl Filter<'_> {
     /// Of the read.
     pub async fn find(&self, node: &Node, limit: usize) -> Result<(Found, Method), NodeError> {
         if let Some((name, of_type)) = self.index(node).filter(|_| !self.scans) {
-            match node.indexes().query(self.bucket, &self.query(name.clone(), of_type, limit)).await {
+            match node.indexes.query(self.bucket, &self.query(name.clone(), of_type, limit)).await {
                 // An index knows only beginnings, in their exact case.
                 Ok(found) if self.after.is_none() && found.rows.is_empty() && of_type == Type::Text => {}
                 Err(NodeError::OutOfRange { .. } | NodeError::IndexBuilding(_)) if self.after.is_none() => {}
@@ -148,7 +150,7 @@ impl Filter<'_> {
                     || String::from_utf8_lossy(key).to_lowercase().contains(&self.text.to_lowercase())
             }
         };
-        let (found, read) = node.keys().scan(self.bucket, range, limit, test).await?;
+        let (found, read) = node.keys.scan(self.bucket, range, limit, test).await?;
         Ok((found, Method::Scan(read)))
     }
 }

@@ -16,11 +16,12 @@ use tokio::sync::mpsc;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::time;
+use ringfort_features::export::table;
+use ringfort_features::import::{Import, ImportProgress, ImportReport, RowError};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
-use ringfort_node::kv::export::table;
-use ringfort_node::kv::import::{Import, ImportProgress, ImportReport, RowError};
-use ringfort_node::{Node, worker};
+use ringfort_node::Node;
+use ringfort_runtime::worker;
 
 /// Imports that are remembered.
 const KEPT: usize = 8;

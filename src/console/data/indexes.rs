@@ -3,12 +3,12 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
+use ringfort_features::indexes::{Defined, IndexView};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::indexes::{Defined, IndexView};
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
+use ringfort_runtime::error::NodeError;
 
 use crate::data::find::{self, Column};
 use crate::form::Form;
@@ -39,7 +39,7 @@ impl Indexes {
         Ok(Self {
             page: Page::new(node, visit, Section::Data, format!("Indexes of {bucket}")),
             url: data::bucket_url(&bucket),
-            indexes: node.indexes().views(&bucket).await?,
+            indexes: node.indexes.views(&bucket).await?,
             columns: find::columns(node, &bucket).await?,
             bucket,
             form: Form::default(),
@@ -75,7 +75,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, request: Request) ->
     let field = form.text("field").trim().to_owned();
     let name = Some(form.text("name").trim().to_owned()).filter(|name| !name.is_empty());
     let name = name.unwrap_or_else(|| schemas::name_for(&field));
-    match node.indexes().put(&visit.caller, &bucket, &name, Definition { field, of_type }).await {
+    match node.indexes.put(&visit.caller, &bucket, &name, Definition { field, of_type }).await {
         Ok(Defined { warnings, .. }) if !warnings.is_empty() => {
             let done = "The index is created.";
             let warnings = warnings.iter().map(|warning| show::sentence(warning)).collect();
@@ -92,6 +92,6 @@ pub async fn create(State(node): State<Node>, visit: Visit, request: Request) ->
 
 pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (bucket, form) = read(&node, request).await?;
-    node.indexes().remove(&visit.caller, &bucket, form.text("name")).await?;
+    node.indexes.remove(&visit.caller, &bucket, form.text("name")).await?;
     Ok(page::see_other(&format!("{}/indexes?done=removed", data::bucket_url(&bucket))))
 }

@@ -7,7 +7,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 use ringfort_http::problem::Problem;
-use ringfort_node::kv::list::Found;
+use ringfort_kv::list::Found;
 use ringfort_proto::kv::{bucket::Kind, index::Type, object::Object, pointer};
 
 use crate::data::find::{self, Column, Filter, Method};
@@ -17,17 +17,17 @@ use crate::{data, page};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_base::time;
+use ringfort_diagnostics::series;
 use ringfort_http::change_stream;
 use ringfort_http::query::Query;
+use ringfort_kv::list;
+use ringfort_kv::list::{Listed, Range};
 use ringfort_node::Node;
-use ringfort_node::diagnostics::series;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::list;
-use ringfort_node::kv::list::{Listed, Range};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::error::NodeError;
 
 /// Bytes of the rows of one page of keys: a key of 1 KiB is up to 3 KiB in the address of its page. A hundred keys
 /// like UUIDs fit; with everything around and loaded the page stays within 150 KiB.
@@ -96,7 +96,7 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
     let query = Query::parse(&uri, &PARAMETERS)?;
     let is_filtered = query.bytes("column").is_some_and(|column| !column.is_empty());
     let prefix = query.bytes("prefix").filter(|_| !is_filtered).unwrap_or_default().to_vec();
-    let subscription = node.watches().subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None).await?;
+    let subscription = node.watches.subscribe(&visit.caller, &data::bucket_of(&uri)?, prefix, None).await?;
     Ok(change_stream::answer(node, visit.caller, change_stream::Keys { subscription, with_values: false })?)
 }
 
@@ -107,7 +107,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         return Box::pin(register::ids(&node, &visit, &uri, bucket)).await;
     }
     let query = Query::parse(&uri, &PARAMETERS)?;
-    let Bucket { id, columns, definition, .. } = node.control().bucket_view(&bucket).await?;
+    let Bucket { id, columns, definition, .. } = node.control.bucket_view(&bucket).await?;
     let choices = find::columns(&node, &bucket).await?;
     let (prefix, column) = (query.bytes("prefix").unwrap_or_default(), query.text("column")?.unwrap_or_default());
     let shown = if columns.is_empty() && definition.kind != Kind::Map { 0 } else { COLUMNS_MAX };
@@ -125,7 +125,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         (turned, columns, found) = Box::pin(filtered(&node, &bucket, &query, text.trim(), &choices)).await?;
         search = Some(found);
     }
-    let size = node.activity(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
+    let size = node.activities.recent(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
     let url = data::bucket_url(&bucket);
     let how = search.as_ref().map_or_else(String::new, |search| {
         let column = data::escape(if column.is_empty() { find::ANY } else { column }.as_bytes());
@@ -146,7 +146,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             Some("deleted") => "The key is deleted.",
             Some(_) | None => "",
         },
-        needs_token: visit.caller.may(Need::Admin) && node.tokens().is_empty(),
+        needs_token: visit.caller.may(Need::Admin) && node.access.tokens().is_empty(),
         columns,
         choices,
         column: column.to_owned(),
@@ -219,9 +219,9 @@ impl KeysQuery<'_> {
     async fn list(self, node: &Node, after: &[u8], way: Way) -> Result<(list::Page, Vec<Option<Blob>>), NodeError> {
         let range = Range { prefix: self.prefix.to_vec(), after: after.to_vec(), way };
         if self.columns.is_empty() {
-            return Ok((node.keys().list(self.bucket, range, PAGE_ROWS_MAX).await?, Vec::new()));
+            return Ok((node.keys.list(self.bucket, range, PAGE_ROWS_MAX).await?, Vec::new()));
         }
-        node.keys().list_values(self.bucket, range, PAGE_ROWS_MAX).await
+        node.keys.list_values(self.bucket, range, PAGE_ROWS_MAX).await
     }
 }
 

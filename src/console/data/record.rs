@@ -9,14 +9,14 @@ use axum::http::Uri;
 use ringfort_base::{rng, time};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::pointer;
+use ringfort_runtime::error::NodeError;
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -107,13 +107,13 @@ fn subject(uri: &Uri) -> Result<(String, Key, Query), Problem> {
 
 impl Record {
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
-        let (value, mut rows) = (node.keys().get(&bucket, key, ReadOptions::default()).await?, Vec::new());
+        let (value, mut rows) = (node.keys.get(&bucket, key, ReadOptions::default()).await?, Vec::new());
         let json = value.as_ref().and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
-        let id = node.control().bucket_here(&bucket)?.id;
+        let id = node.control.bucket_here(&bucket)?.id;
         collect(
             &[],
             &String::from_utf8_lossy(json.map_or(&[], |json| json)),
-            &node.state().schema(id).strong,
+            &node.control.state().schema(id).strong,
             &mut rows,
         );
         let (count, mut bytes) = (rows.len(), 0);
@@ -139,7 +139,7 @@ impl Record {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (bucket, key, query) = subject(&uri)?;
-    if node.control().bucket_view(&bucket).await?.definition.kind != Kind::Map {
+    if node.control.bucket_view(&bucket).await?.definition.kind != Kind::Map {
         return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));
     }
     let mut record = Record::of(&node, &visit, bucket, &key).await?;
@@ -180,10 +180,10 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
         WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };
     let written = async {
         let patch = patch(&form).map_err(NodeError::BadPatch)?;
-        node.keys().put(&bucket, key.clone(), Action::Patch(patch), options).await
+        node.keys.put(&bucket, key.clone(), Action::Patch(patch), options).await
     };
     let Err(problem) = Box::pin(written).await.map_err(Problem::from) else {
-        node.note_edit(&visit.caller, &bucket, &key).await;
+        node.control.note_edit(&visit.caller, &bucket, &key).await;
         return Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))));
     };
     let notice = Some(Notice { kind: "bad", text: show::sentence(&problem.detail) });

@@ -12,16 +12,16 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::PAGE_ROWS_MAX;
+use ringfort_features::register::{Filter, IdView, RefusedView, Stored};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::register::{Filter, IdView, RefusedView, Stored};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::coding;
+use ringfort_runtime::error::NodeError;
 
 pub const RESTORE: &str = "/data/{bucket}/restore";
 pub const FREE: &str = "/data/{bucket}/free";
@@ -82,7 +82,7 @@ struct OneId {
 /// # Errors
 /// There is no such bucket.
 pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control().bucket_view(bucket).await?.definition.kind == Kind::Register)
+    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Register)
 }
 
 fn bytes_of(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
@@ -105,7 +105,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let (typed, first) =
         (String::from_utf8(prefix.clone()).unwrap_or_default(), (!after.is_empty()).then(|| here.clone()));
     let filter = Filter { prefix, after, by: Some(by.clone()).filter(|by| !by.is_empty()), limit: PAGE_ROWS_MAX };
-    let (views, mut next) = node.registers().list(&bucket, filter).await?;
+    let (views, mut next) = node.registers.list(&bucket, filter).await?;
     let (mut ids, mut bytes) = (Vec::new(), 0);
     for view in views {
         let id = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
@@ -118,7 +118,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
         }
     }
     let refused_after = query.text("refused")?.unwrap_or_default();
-    let (refused, more) = node.registers().refused(&bucket, None, refused_after, REFUSED_LISTED).await?;
+    let (refused, more) = node.registers.refused(&bucket, None, refused_after, REFUSED_LISTED).await?;
     let linked = |it: RefusedView| (link(&bucket, &bytes_of(it.id.as_deref(), it.id_b64.as_deref())), it);
     page::render(&Ids {
         page: Page::new(node, visit, Section::Data, bucket.clone()),
@@ -141,7 +141,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 /// A bad parameter, or no quorum.
 pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["k", "after", "done"])?;
-    let (id, after, registers) = (data::key_of(&query)?, query.text("after")?.unwrap_or_default(), node.registers());
+    let (id, after, registers) = (data::key_of(&query)?, query.text("after")?.unwrap_or_default(), &node.registers);
     let (view, present) = registers.look_up(&bucket, &id).await?;
     let (listed, next) = registers.refused(&bucket, Some(&id), after, REFUSED_COMPARED).await?;
     let bytes_max = PREVIEWS_BYTES_MAX / (listed.len() + 1);
@@ -181,7 +181,7 @@ pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> An
     let (bucket, action) = (data::bucket_of(&parts.uri)?, path::segment(parts.uri.path(), 2)?);
     let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
-    let (registers, caller, kept) = (node.registers(), &visit.caller, form.text("kept"));
+    let (registers, caller, kept) = (&node.registers, &visit.caller, form.text("kept"));
     let seen = Some(form.text("etag")).filter(|etag| !etag.is_empty());
     let done = match action.as_str() {
         "restore" => registers.restore(caller, &bucket, &id, kept, seen).await,

@@ -16,13 +16,13 @@ use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
 
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_features::import::ImportOptions;
+use ringfort_features::import::rows::{Format, Shape};
+use ringfort_features::import::text::Encoding;
 use ringfort_http::problem::Problem;
 use ringfort_http::{body, host};
+use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
-use ringfort_node::kv::import::ImportOptions;
-use ringfort_node::kv::import::row_write::ExistingRow;
-use ringfort_node::kv::import::rows::{Format, Shape};
-use ringfort_node::kv::import::text::Encoding;
 
 /// `POST /data/{bucket}/import`.
 pub async fn import(
@@ -33,7 +33,7 @@ pub async fn import(
 ) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.control().bucket_view(&bucket).await?;
+    node.control.bucket_view(&bucket).await?;
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     let fields = upload.fields().await?;
     match begin(&node, &imports, &visit, &bucket, &fields, upload).await {
@@ -99,7 +99,7 @@ async fn begin(
     upload: Upload,
 ) -> Result<String, Problem> {
     let options = options(fields).map_err(|wrong| Problem::unprocessable("unsuitable", wrong))?;
-    let import = node.imports().begin(&visit.caller, bucket, options, upload.file()).await.map_err(|error| {
+    let import = node.imports.begin(&visit.caller, bucket, options, upload.file()).await.map_err(|error| {
         let detail = without_flags(&error.to_string());
         Problem { detail, ..Problem::from(error) }
     })?;

@@ -21,9 +21,9 @@ use ringfort_base::time;
 use ringfort_http::host;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_kv::Keys;
+use ringfort_kv::requests::{ReadOptions, Value};
 use ringfort_node::Node;
-use ringfort_node::kv::Keys;
-use ringfort_node::kv::requests::{ReadOptions, Value};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
@@ -150,7 +150,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     }
     let query = Query::parse(&parts.uri, &["k", "view", "from", "edit", "as", "done"])?;
     let key = data::key_of(&query)?;
-    let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?;
+    let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?;
     let editor = match (query.number::<usize>("edit")?, &value) {
         _ if !visit.caller.may(Need::Data) => None,
         (Some(number), _) => {
@@ -189,15 +189,15 @@ fn done(what: &str) -> Option<Notice> {
 /// Where the bucket is gone.
 pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
     let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
-    let place = node.keys().place_of(bucket, key)?;
+    let place = node.keys.place_of(bucket, key)?;
     let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
     let body = data::body_bytes(bucket, key);
     let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
     let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
-    let is_map = node.control().bucket_here(bucket)?.definition.kind == Kind::Map;
+    let is_map = node.control.bucket_here(bucket)?.definition.kind == Kind::Map;
     let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
     let base = Base::of(value);
-    let names = node.node_names();
+    let names = node.control.node_names();
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| id.to_string());
     let from = from.min(live.len().saturating_sub(1));
     let shown = live.iter().enumerate().skip(from).take(room);
@@ -229,7 +229,7 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
 /// Who changed a key last in a console: the audit notes it a moment after the write.
 fn edited_by(node: &Node, bucket: &str, key: &Key, live: &[&Sibling]) -> Option<String> {
     let written_ms = live.iter().map(|sibling| sibling.at_ms()).max()?;
-    let edit = node.last_edit(bucket, key)?;
+    let edit = node.control.last_edit(bucket, key)?;
     let is_it = edit.at_ms + time::millis(CLOCK_SKEW_MAX) >= written_ms && edit.at_ms < written_ms + EDIT_NOTED_MS;
     is_it.then_some(edit.by)
 }
@@ -301,7 +301,7 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["k", "sibling", "as"])?;
     let key = data::key_of(&query)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no such value any more");
-    let value = node.keys().get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+    let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
     let number = query.number::<usize>("sibling")?.unwrap_or(0);
     let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
     let (content_type, body) = sibling.live(value.now_ms).ok_or_else(absent)?;

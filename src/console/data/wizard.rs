@@ -14,9 +14,9 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_node::Node;
-use ringfort_node::kv::buckets::BucketOptions;
 use ringfort_proto::kv::bucket::{Class, Definition, Kind};
 use ringfort_proto::kv::key;
+use ringfort_runtime::control::buckets::BucketOptions;
 
 /// Bytes of the form: a name and four short answers.
 const FORM_BYTES_MAX: usize = 8 * 1024;
@@ -131,7 +131,7 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
         class: Some(class),
         strong_fields: Some(wizard.answers.strong_fields()),
     };
-    node.control().put_bucket(&visit.caller, &wizard.answers.name, options).await?;
+    node.control.put_bucket(&visit.caller, &wizard.answers.name, options).await?;
     Ok(page::see_other(&format!("{}?done=made", data::bucket_url(&wizard.answers.name))))
 }
 
@@ -145,7 +145,7 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
     let taken = || format!("There is a bucket `{}` already. Nothing was changed; choose another name.", answers.name);
     let wrong_name = match key::check_bucket_name(&answers.name) {
         Err(error) => Some(show::sentence(&error.to_string())),
-        Ok(()) if node.control().bucket_here(&answers.name).is_ok() => Some(taken()),
+        Ok(()) if node.control.bucket_here(&answers.name).is_ok() => Some(taken()),
         Ok(()) => None,
     };
     let (ttl_ms, wrong_ttl) = match data::ttl_ms(&answers.ttl) {

@@ -11,9 +11,9 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
+use ringfort_cluster::repair::nodes::NodeConvergence;
+use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_node::Node;
-use ringfort_node::cluster::repair::nodes::NodeConvergence;
-use ringfort_node::cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_proto::diagnostics::agree::{Part, Verdict};
 
 #[cfg(test)]
@@ -107,7 +107,7 @@ pub fn seconds(seconds: &u64) -> String {
 }
 
 fn view(node: &Node) -> View {
-    let Convergence { nodes, partitions, done, healed_s, .. } = node.convergence();
+    let Convergence { nodes, partitions, done, healed_s, .. } = node.repair.convergence();
     let (kind, sentence) = sentence(&nodes);
     let names: BTreeMap<NodeId, &str> = nodes.iter().map(|row| (row.id, row.name.as_str())).collect();
     let needs_a_look = |partition: &&PartitionConvergence| {
@@ -127,7 +127,7 @@ fn view(node: &Node) -> View {
     View {
         kind,
         sentence,
-        me: node.who().name.clone(),
+        me: node.cluster.who.name.clone(),
         more_rows: all.saturating_sub(MEMBERS_ROWS_MAX),
         rows,
         partitions: open,

@@ -4,7 +4,7 @@
 use crate::chart::{Chart, Line, Plot, Unit};
 use crate::{chart, show};
 use ringfort_base::time;
-use ringfort_node::diagnostics::blackbox::last_minutes::{LastView, LookView};
+use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
 use ringfort_proto::diagnostics::logline::text;
 
 /// Letters of a line of the log on this page; the rest is on the page of the log.
@@ -81,7 +81,7 @@ pub fn draw(view: &LastView) -> Last {
     }
 }
 
-fn said(line: &ringfort_node::diagnostics::logs::merged::LineView) -> LogRow {
+fn said(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
     let mut words = text::body(&line.record);
     text::cut(&mut words, LINE_BYTES_MAX);
     let level = line.record.level;
@@ -175,7 +175,7 @@ fn millis(value: f64) -> String {
 mod tests {
     use super::{charts, row};
     use ringfort_base::time;
-    use ringfort_node::diagnostics::blackbox::last_minutes::LookView;
+    use ringfort_diagnostics::blackbox::last_minutes::LookView;
 
     fn looks(values: &[f64]) -> Vec<LookView> {
         let look = |(at, value): (usize, &f64)| LookView {

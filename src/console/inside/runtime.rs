@@ -13,14 +13,14 @@ use crate::inside::last::Last;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
+use ringfort_diagnostics::blackbox::last_minutes::Around;
+use ringfort_diagnostics::inside::{Inside, TaskView};
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::blackbox::last_minutes::Around;
-use ringfort_node::diagnostics::inside::{Inside, TaskView};
-use ringfort_node::error::NodeError;
 use ringfort_proto::control::members::MemberState;
+use ringfort_runtime::error::NodeError;
 
 /// The tree of what runs.
 pub const RUNTIME: &str = "/runtime";
@@ -104,44 +104,44 @@ impl View {
 }
 
 fn view(node: &Node, id: NodeId) -> View {
-    let (inside, why) = node.inside_lately(id);
+    let (inside, why) = node.introspection.inside_lately(id);
     View { id: id.0, name: name_of(node, id), inside, why, around: Arc::default() }
 }
 
 fn name_of(node: &Node, id: NodeId) -> String {
-    node.state().members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
+    node.control.state().members.get(&id).map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
 /// What a live view of the tree shows.
 #[must_use]
 pub fn live_runtime(node: &Node, id: Option<u64>) -> LiveRuntime {
-    LiveRuntime { view: view(node, id.map_or(node.who().node, NodeId)) }
+    LiveRuntime { view: view(node, id.map_or(node.cluster.who.node, NodeId)) }
 }
 
 /// What a live view of one machine shows.
 #[must_use]
 pub fn live_within(node: &Node, id: u64) -> LiveWithin {
-    LiveWithin { view: View { around: node.around_lately(NodeId(id)), ..view(node, NodeId(id)) } }
+    LiveWithin { view: View { around: node.last_minutes.around_lately(NodeId(id)), ..view(node, NodeId(id)) } }
 }
 
 /// Asked for by a page: waits for the answer, so that it shows one without script.
 async fn look(node: &Node, id: NodeId) -> Result<View, Refused> {
-    if !node.state().members.contains_key(&id) {
+    if !node.control.state().members.contains_key(&id) {
         return Err(Problem::from(NodeError::NotFound { what: "node", name: id.to_string() }).into());
     }
-    let looked = node.inside_of(id).await;
-    node.note_inside(id, &looked);
+    let looked = node.introspection.inside_of(id).await;
+    node.introspection.note_inside(id, &looked);
     Ok(view(node, id))
 }
 
 /// `GET /runtime?node=`.
 pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["node"])?;
-    let id = query.number("node")?.map_or(node.who().node, NodeId);
+    let id = query.number("node")?.map_or(node.cluster.who.node, NodeId);
     let view = look(&node, id).await?;
     let live = format!("/live?view=runtime&node={id}");
     let page = Page { live, ..Page::new(&node, &visit, Section::Machines, "Runtime") };
-    let state = node.state();
+    let state = node.control.state();
     let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
     let machines = there.map(|(id, member)| (id.0, member.name.clone())).collect();
     page::render(&Runtime { page, view, machines })
@@ -153,8 +153,8 @@ pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
     let gone = || Problem::from(NodeError::NotFound { what: "node", name: which.clone() });
     let id = which.parse().map(NodeId).map_err(|_no_number| gone())?;
     let mut view = look(&node, id).await?;
-    node.look_around(id, view.why).await;
-    view.around = node.around_lately(id);
+    node.last_minutes.look_around(id, view.why).await;
+    view.around = node.last_minutes.around_lately(id);
     let live = format!("/live?view=inside&node={id}");
     let title = format!("Details of {}", view.name);
     let page = Page { live, ..Page::new(&node, &visit, Section::Machines, &title) };

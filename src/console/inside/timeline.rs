@@ -15,10 +15,10 @@ use crate::show::Prose;
 use crate::{alarms, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_PAGE;
+use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_node::diagnostics::timeline::{EntryView, Filter};
 use ringfort_proto::diagnostics::event::Kind;
 use ringfort_proto::diagnostics::logline::text;
 
@@ -261,12 +261,12 @@ pub async fn live(node: &Node, choice: Choice) -> Live {
 }
 
 async fn view(node: &Node, choice: Choice) -> View {
-    let names = node.node_names();
-    let mut told = node.timeline(&choice.filter()).await;
+    let names = node.control.node_names();
+    let mut told = node.timeline.view(&choice.filter()).await;
     told.entries.reverse();
     let name = |id: &NodeId| names.get(id).cloned().unwrap_or_else(|| format!("machine {id}"));
     let unanswered = told.unanswered.iter().map(|(id, why)| (name(id), *why)).collect();
-    let wrong = alarms::of_all(&node.alarms_of_all().await.alarms, &names);
+    let wrong = alarms::of_all(&node.alarms.of_all().await.alarms, &names);
     if choice.kind.is_empty() && choice.text.is_empty() {
         fold_alarms(&mut told.entries);
     }

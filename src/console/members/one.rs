@@ -12,16 +12,16 @@ use crate::members::{Light, Lines};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, members, page, show};
 use ringfort_base::id::NodeId;
+use ringfort_cluster::members::{DrainView, FiguresView, MemberView, PastView};
+use ringfort_cluster::plan::Removal;
+use ringfort_cluster::ring::{PartitionView, RingView, TransferView, is_among};
 use ringfort_http::problem::Problem;
 use ringfort_http::{path, query};
 use ringfort_node::Node;
-use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView, PastView};
-use ringfort_node::cluster::plan::Removal;
-use ringfort_node::cluster::ring::{PartitionView, RingView, TransferView, is_among};
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::members::MemberState;
+use ringfort_runtime::error::NodeError;
 
 /// One machine's page, as axum matches it.
 pub const ONE: &str = "/members/{id}";
@@ -109,7 +109,7 @@ struct View {
 /// # Errors
 /// A 404 where there is none.
 pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
-    let found = node.members().into_iter().find(|member| member.id.to_string() == id);
+    let found = node.membership.list().into_iter().find(|member| member.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id.to_owned() }.into())
 }
 
@@ -120,13 +120,13 @@ pub fn live(node: &Node, id: &str) -> Option<Live> {
 }
 
 fn view(node: &Node, member: MemberView) -> View {
-    let (ring, id) = (node.ring(), member.id);
+    let (ring, id) = (node.ring.view(), member.id);
     let owned = |partition: &&PartitionView| is_among(&partition.now, id);
     let ids: Vec<u8> = ring.partitions.iter().filter(owned).map(|partition| partition.id.0).collect();
-    let may_return = node.may_return(id);
+    let may_return = node.ring.may_return(id);
     let goes = |partition: &&PartitionView| partition.next.as_ref().is_some_and(|next| !is_among(next, id));
     View {
-        me: id == node.who().node,
+        me: id == node.cluster.who.node,
         state: members::state(&member),
         link: members::link(&member),
         serving: members::serving(&member),
@@ -140,10 +140,10 @@ fn view(node: &Node, member: MemberView) -> View {
         rate: transfer(&ring, id).and_then(|transfer| transfer.bytes_per_s).filter(|rate| *rate > 0),
         transfer: transfer(&ring, id),
         paused: ring.pause.is_some(),
-        past: node.past_of(id),
+        past: node.membership.past_of(id),
         leaves: member.part == MemberState::Leaving,
         is_up: may_return == Some(MayReturn::IsUp),
-        loss: loss(node.lost_with(id)),
+        loss: loss(node.ring.lost_with(id)),
         caution: may_return.and_then(|why| caution(node, why)),
         member,
     }
@@ -156,7 +156,7 @@ fn caution(node: &Node, why: MayReturn) -> Option<String> {
         MayReturn::Restarts => return Some("It is restarting. Wait until it is back.".to_owned()),
         MayReturn::WasThere { ago_ms } => format!("It was up {} ago and may come back.", ago(ago_ms)),
         MayReturn::TooEarly { watched_ms } => {
-            let me = &node.who().name;
+            let me = &node.cluster.who.name;
             format!("{me} started only {} ago and cannot tell whether it comes back.", ago(watched_ms))
         }
     };
@@ -191,7 +191,7 @@ fn transfer(ring: &RingView, id: NodeId) -> Option<TransferView> {
 }
 
 fn vote(node: &Node, member: &MemberView) -> String {
-    let voters = node.members().iter().filter(|member| member.voter).count();
+    let voters = node.membership.list().iter().filter(|member| member.voter).count();
     if member.voter {
         format!("Yes, one of {}", show::plural(voters as u64, "machine", "machines"))
     } else {
@@ -215,9 +215,9 @@ fn ranges(ids: &[u8]) -> String {
 fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
     let title = format!("Machine {}", member.name);
     let live = format!("/live?view=member&id={}", member.id);
-    let ring = node.ring();
+    let ring = node.ring.view();
     let owns = |id: NodeId| ring.nodes.iter().any(|share| share.id == id);
-    let newcomers = node.members().into_iter().filter(|other| other.id != member.id && !owns(other.id));
+    let newcomers = node.membership.list().into_iter().filter(|other| other.id != member.id && !owns(other.id));
     One {
         page: Page { live, ..Page::new(node, visit, Section::Machines, title) },
         newcomers: newcomers.map(|other| (other.id.0, other.name)).collect(),
@@ -294,14 +294,14 @@ async fn try_drain(node: &Node, visit: &Visit, member: &MemberView, form: &Form)
         "" => "no reason given".to_owned(),
         reason => reason.to_owned(),
     };
-    node.divert(&visit.caller, &member.id.to_string(), Some((reason, lasts))).await?;
+    node.ring.divert(&visit.caller, &member.id.to_string(), Some((reason, lasts))).await?;
     Ok("drained")
 }
 
 /// `POST /members/{id}/undrain`.
 pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, .. } = read_form(&node, request).await?;
-    let changed = node.divert(&visit.caller, &member.id.to_string(), None).await;
+    let changed = node.ring.divert(&visit.caller, &member.id.to_string(), None).await;
     let changed = changed.map(|_part| "undrained").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "drain", changed })
 }
@@ -309,7 +309,7 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
 /// `POST /members/{id}/restart`.
 pub async fn restart(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, .. } = read_form(&node, request).await?;
-    let changed = node.restarts().order(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
+    let changed = node.restarts.order(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "restart", changed })
 }
 
@@ -322,7 +322,7 @@ pub async fn leave(State(node): State<Node>, visit: Visit, request: Request) -> 
 
 async fn try_leave(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
     check_name(member, form)?;
-    let part = node.leave(&visit.caller, &member.id.to_string()).await?;
+    let part = node.ring.leave(&visit.caller, &member.id.to_string()).await?;
     Ok(if part.plan.is_some() { "waits" } else { "leaves" })
 }
 
@@ -336,7 +336,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) ->
 async fn try_remove(node: &Node, visit: &Visit, member: &MemberView, form: &Form) -> Result<&'static str, Problem> {
     check_name(member, form)?;
     let removal = Removal { accept_loss: form.text("loss") == "yes", gone_for_good: form.text("gone") == "yes" };
-    node.remove(&visit.caller, &member.id.to_string(), removal).await?;
+    node.ring.remove(&visit.caller, &member.id.to_string(), removal).await?;
     Ok("removed")
 }
 
@@ -351,7 +351,7 @@ async fn try_replace(node: &Node, visit: &Visit, member: &MemberView, form: &For
     let by = form.text("by").parse().map(NodeId);
     let by = by.map_err(|_no_number| Problem::unprocessable("bad_machine", "choose a machine; nothing was changed"))?;
     check_name(member, form)?;
-    node.replace(&visit.caller, &member.id.to_string(), by, form.text("gone") == "yes").await?;
+    node.ring.replace(&visit.caller, &member.id.to_string(), by, form.text("gone") == "yes").await?;
     Ok("replaced")
 }
 

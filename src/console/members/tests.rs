@@ -10,11 +10,11 @@ use crate::page::{Page, Section, Theme};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
 use ringfort_base::time;
+use ringfort_cluster::members::{DrainView, FiguresView, MemberView};
+use ringfort_cluster::survival::Survives;
 use ringfort_http::query::Query;
-use ringfort_node::access::Caller;
-use ringfort_node::cluster::members::{DrainView, FiguresView, MemberView};
-use ringfort_node::cluster::survival::Survives;
 use ringfort_proto::control::members::MemberState;
+use ringfort_runtime::caller::Caller;
 
 /// What a page with all it loads may weigh on its way to a browser.
 const PAGE_BYTES_MAX: usize = 150 * 1024;

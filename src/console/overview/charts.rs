@@ -8,8 +8,8 @@ use crate::chart::{Chart, Line, Mark, Plot, Unit};
 use crate::overview::NAMES;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
-use ringfort_node::diagnostics::activity::{Activity, MachineActivity};
-use ringfort_node::diagnostics::series::{OperationSample, Range, Sample};
+use ringfort_diagnostics::activity::{Activity, MachineActivity};
+use ringfort_diagnostics::series::{OperationSample, Range, Sample};
 use ringfort_proto::diagnostics::logline::text;
 
 /// Reads and writes: what devices do, and whose latency people watch.
@@ -173,8 +173,8 @@ fn width_ms(range: Range) -> u64 {
 mod tests {
     use super::Slots;
     use ringfort_base::id::NodeId;
-    use ringfort_node::diagnostics::activity::{Activity, MachineActivity};
-    use ringfort_node::diagnostics::series::{OperationSample, Range, Sample};
+    use ringfort_diagnostics::activity::{Activity, MachineActivity};
+    use ringfort_diagnostics::series::{OperationSample, Range, Sample};
 
     fn machine(offset_ms: u64, count: u32) -> MachineActivity {
         let operation = OperationSample { count, failed: 0, p50_us: Some(count), p99_us: Some(count * 10) };

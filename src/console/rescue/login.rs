@@ -9,10 +9,10 @@ use crate::page::{Answer, Visit};
 use crate::rescue::Frame;
 use crate::{page, show, theme};
 use ringfort_base::redact::Redacted;
+use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::cookie;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_node::diagnostics::rescue::Rescue;
 
 #[derive(Template)]
 #[template(path = "rescue/sign_in.html")]

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
-use ringfort_node::cluster::ring::{PartitionView, RingView};
+use ringfort_cluster::ring::{PartitionView, RingView};
 
 /// Owners that are drawn, the first one outside.
 const BANDS: [(&str, &str); 3] = [("First owner", "88"), ("Second owner", "76"), ("Third owner", "64")];

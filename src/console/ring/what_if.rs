@@ -44,7 +44,7 @@ impl WhatIf {
         if share > NODE_WEIGHT_MAX {
             return Err(bad(format!("`share` is 0 to {NODE_WEIGHT_MAX}")));
         }
-        let machines = node.owners_with_shares();
+        let machines = node.ring.owners_with_shares();
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
         let machine = query.number("machine")?.map_or(first, NodeId);
         let change = match what.as_str() {
@@ -54,7 +54,7 @@ impl WhatIf {
             _ => return Err(bad("`if` is not one of: added, lost, share".to_owned())),
         };
         let is_asked = query.text("if")?.is_some();
-        let outcome = is_asked.then(|| node.what_if(&change)).flatten();
+        let outcome = is_asked.then(|| node.ring.what_if(&change)).flatten();
         Ok(Self { what, machine, zone, share, machines, is_asked, outcome })
     }
 }

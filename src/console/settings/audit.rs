@@ -60,13 +60,13 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
     let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all or access"))?;
     let before = query.number::<u64>("before")?;
-    let end = before.unwrap_or(u64::MAX).min(node.audit(chain, 0, 0).head.seq.saturating_add(1));
+    let end = before.unwrap_or(u64::MAX).min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
     let after = end.saturating_sub(1).saturating_sub(ENTRIES as u64);
-    let found = node.audit(chain, after, ENTRIES);
+    let found = node.access.audit(chain, after, ENTRIES);
     let kept_from = found.anchor.seq.saturating_add(1);
     let entries: Vec<EntryDocument> = found.entries.into_iter().filter(|entry| entry.seq < end).rev().collect();
     let older = entries.last().map(|oldest| oldest.seq).filter(|oldest| *oldest > kept_from);
-    let holds = node.audit_holds(chain);
+    let holds = node.access.audit_holds(chain);
     let page = Page::new(&node, &visit, Section::Access, "Audit");
     let (first_page, head_hash) = (before.is_none(), found.head.hash);
     let audit = Audit { page, chain, entries, holds, older, first_page, kept_from, head_hash };

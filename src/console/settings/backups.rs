@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
-use ringfort_node::kv::backup::view::MachineBackups;
+use ringfort_features::backup::view::MachineBackups;
 
 use super::shared::{Forms, Outcome};
 use crate::data::upload::without_flags;
@@ -11,10 +11,10 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::kv::backup::restore::{RestoreOptions, RestoreReport};
 
 pub const PATH: &str = "/settings/backups";
 
@@ -31,7 +31,7 @@ pub(super) struct Backups {
 impl Backups {
     pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
         // The forms name the machines that do not answer.
-        let (machines, _) = node.backups().of_all_machines().await;
+        let (machines, _) = node.backups.of_all_machines().await;
         Self {
             page: Page::new(node, visit, Section::Settings, "Backups"),
             forms,
@@ -60,7 +60,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     let fields = upload.fields().await?;
     let text = |name: &str| Some(fields.text(name).to_owned()).filter(|text| !text.is_empty());
     let options = RestoreOptions { bucket: text("bucket"), called: text("as") };
-    let restored = match node.backups().begin_restore(&visit.caller, options, upload.file()).await {
+    let restored = match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
         Ok(restore) => restore.finish().await,
         Err(error) => Err(error),
     };

@@ -13,8 +13,8 @@ use ringfort_base::time;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::access::certificate::{Authority, CertificateView};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::certificate::{Authority, CertificateView};
 
 pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";
@@ -49,10 +49,10 @@ fn draw(node: &Node, visit: &Visit, done: &'static str, problem: Option<&Problem
         view,
     };
     let (certificate, wrong) =
-        (node.settings().certificate.clone().map(shown), problem.map(|it| show::sentence(&it.detail)));
+        (node.configuration.now().certificate.clone().map(shown), problem.map(|it| show::sentence(&it.detail)));
     page::render_or_refuse(
         problem,
-        &Certificates { page, authority: node.authority(), certificate, done, wrong: wrong.unwrap_or_default() },
+        &Certificates { page, authority: &node.authority, certificate, done, wrong: wrong.unwrap_or_default() },
     )
 }
 
@@ -75,7 +75,7 @@ pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
                 piece.map_err(|error| Problem::bad_request("body_broken", format!("{error}; nothing was changed")))?,
             );
         }
-        Ok(node.certificate_uploads().put(&visit.caller, &certificate, fields.text("key").as_bytes()).await?)
+        Ok(node.uploads.put(&visit.caller, &certificate, fields.text("key").as_bytes()).await?)
     };
     match put.await {
         Ok(_) => Ok(page::see_other(&format!("{PATH}?done=uploaded"))),
@@ -85,6 +85,6 @@ pub async fn upload(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 
 /// `POST /settings/certificates/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
-    node.certificate_uploads().remove(&visit.caller).await?;
+    node.uploads.remove(&visit.caller).await?;
     Ok(page::see_other(&format!("{PATH}?done=removed")))
 }

@@ -6,9 +6,9 @@ use axum::http::Uri;
 
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
+use ringfort_cluster::invites::InviteView;
 use ringfort_http::path;
 use ringfort_node::Node;
-use ringfort_node::cluster::invites::InviteView;
 
 #[derive(Template)]
 #[template(path = "settings/invites.html")]
@@ -21,12 +21,12 @@ struct InviteList {
 /// `GET /settings/invites`.
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The invite is removed. No machine can join with it.")])?;
-    let invites = node.invites().list().await?;
+    let invites = node.joins.invites().list().await?;
     page::render(&InviteList { page: Page::new(&node, &visit, Section::Access, "Invites"), invites, done })
 }
 
 /// `POST /settings/invites/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    node.invites().remove(&visit.caller, &path::segment(uri.path(), 2)?).await?;
+    node.joins.invites().remove(&visit.caller, &path::segment(uri.path(), 2)?).await?;
     Ok(page::see_other("/settings/invites?done=removed"))
 }

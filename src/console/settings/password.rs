@@ -7,12 +7,12 @@ use axum::http::Uri;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, login, page, show};
+use ringfort_admin::access::session::Session;
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::access::Caller;
-use ringfort_node::access::session::Session;
 use ringfort_proto::access::audit::Via;
+use ringfort_runtime::caller::Caller;
 
 /// The page's path.
 pub const PATH: &str = "/settings/password";
@@ -38,7 +38,7 @@ struct OwnPassword {
 impl OwnPassword {
     fn new(node: &Node, visit: &Visit) -> Self {
         let means = match visit.caller.via {
-            Via::Session if node.has_password(&visit.caller.name) => Credential::Password,
+            Via::Session if node.access.has_password(&visit.caller.name) => Credential::Password,
             Via::Session => Credential::Links,
             Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
@@ -69,5 +69,5 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
 
 async fn try_change(node: &Node, caller: &Caller, form: &Form) -> Result<Session, Problem> {
     let current = Redacted::new(form.text("current").to_owned());
-    Ok(node.change_own_password(caller, current, login::repeated(form)?).await?)
+    Ok(node.access.change_own_password(caller, current, login::repeated(form)?).await?)
 }

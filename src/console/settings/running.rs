@@ -9,8 +9,8 @@ use axum::http::Uri;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_node::Node;
-use ringfort_node::settings::Settings;
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::settings::Settings;
 
 /// Has the configuration read anew.
 pub const RELOAD: &str = "/settings/configuration/reload";
@@ -28,7 +28,7 @@ struct Configuration {
 fn configuration_page(node: &Node, visit: &Visit) -> Configuration {
     Configuration {
         page: Page::new(node, visit, Section::Settings, "Configuration"),
-        settings: node.settings(),
+        settings: node.configuration.now(),
         may_reload: visit.caller.may(Need::Admin),
         done: "",
         wrong: String::new(),
@@ -43,7 +43,7 @@ pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> 
 
 /// `POST /settings/configuration/reload`.
 pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
-    match node.reload(&visit.caller).await {
+    match node.reloads.reload(&visit.caller).await {
         Ok(_) => Ok(page::see_other("/settings/configuration?done=read")),
         Err(error) => {
             let problem = error.into();

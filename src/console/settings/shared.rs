@@ -11,17 +11,17 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_config::shared::{self, GUARDS};
+use ringfort_diagnostics::trial::Trial;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::cluster::questions::Unanswered;
-use ringfort_node::error::NodeError;
-use ringfort_node::settings::secrets;
-use ringfort_node::settings::shared::SettingView;
-use ringfort_node::settings::trial::{self, Trial};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, VALUE_BYTES_MAX};
+use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::secrets;
+use ringfort_runtime::settings::shared::SettingView;
 
 pub const CHANGE: &str = "/settings/shared/{group}";
 /// The longest value with every byte escaped, and the short ones beside it.
@@ -69,12 +69,12 @@ impl Outcome {
 
 impl Forms {
     pub async fn of(node: &Node, visit: &Visit, path: &str, outcome: Outcome) -> Self {
-        let view = node.configuration().view().await;
+        let view = node.configuration.view().await;
         Self {
             groups: labels::GROUPS.iter().filter(|group| group.path == path).collect(),
             settings: view.settings,
             unanswered: view.unanswered,
-            machines: node.members().len(),
+            machines: node.membership.list().len(),
             may_change: visit.caller.may(Need::Admin),
             outcome,
         }
@@ -130,13 +130,13 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     if form.text("do") != "test" {
         return Ok(page::see_other(&format!("{}?done=saved", group.path)));
     }
-    let trials = Box::pin(trial::on_all(&node, &visit.caller, group.name)).await?;
+    let trials = Box::pin(node.trials.on_all(&visit.caller, group.name)).await?;
     draw(&node, &visit, group.path, Outcome { trials, ..Outcome::default() }, None).await
 }
 
 async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<(), Problem> {
-    node.control().catch_up_if_possible().await;
-    let stored = node.state().sections.settings.clone();
+    node.control.catch_up_if_possible().await;
+    let stored = node.control.state().sections.settings.clone();
     let mut changes = Vec::new();
     for (key, _) in shared::keys().filter(|(_, of)| of.name == group && *of != GUARDS) {
         let Some(typed) = form.all(key).next() else { continue };
@@ -158,7 +158,7 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
         return Err(Problem::unprocessable("password_needed", detail));
     }
     if !changes.is_empty() {
-        node.configuration().set(&visit.caller, &changes).await?;
+        node.configuration.set(&visit.caller, &changes).await?;
     }
     Ok(())
 }

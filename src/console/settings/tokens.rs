@@ -7,13 +7,13 @@ use axum::http::Uri;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, overview, page, settings, show};
+use ringfort_admin::access::TokenView;
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::Problem;
 use ringfort_http::{path, query};
 use ringfort_node::Node;
-use ringfort_node::access::TokenView;
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::rights::{Area, Rights, Subject};
+use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::access::scope::{Need, Scope};
 
@@ -58,7 +58,7 @@ struct OneToken {
 fn blank(node: &Node, visit: &Visit) -> Tokens {
     Tokens {
         page: Page::new(node, visit, Section::Access, "Tokens"),
-        tokens: node.tokens(),
+        tokens: node.access.tokens(),
         name: String::new(),
         ticked: Vec::new(),
         only: String::new(),
@@ -67,7 +67,7 @@ fn blank(node: &Node, visit: &Visit) -> Tokens {
         done: "",
         secret: None,
         try_it: String::new(),
-        buckets: node.buckets().into_iter().map(|(name, _)| name).collect(),
+        buckets: node.control.buckets().into_iter().map(|(name, _)| name).collect(),
         warnings: Vec::new(),
     }
 }
@@ -86,7 +86,7 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     match try_add(&node, &visit, &form).await {
         Ok((rights, secret)) => {
             let try_it = first_use(&node, &rights);
-            let warnings = node.state().warnings_of_token(&rights);
+            let warnings = node.control.state().warnings_of_token(&rights);
             page::render(&Tokens { name, secret: Some(secret), try_it, warnings, ..blank(&node, &visit) })
         }
         Err(problem) => {
@@ -106,7 +106,7 @@ async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(Rights, Red
         .map_err(|reason| Problem::unprocessable("out_of_range", format!("{reason}; nothing was changed")))?;
     let lifetime = form.text("lifetime");
     let ttl_ms = if lifetime.is_empty() { None } else { Some(query::ttl_ms("lifetime", lifetime)?) };
-    let (_, secret) = node.add_token(&visit.caller, form.text("name"), rights.clone(), ttl_ms).await?;
+    let (_, secret) = node.access.add_token(&visit.caller, form.text("name"), rights.clone(), ttl_ms).await?;
     Ok((rights, secret))
 }
 
@@ -117,7 +117,7 @@ fn first_use(node: &Node, rights: &Rights) -> String {
         Some(Subject::Sink(name)) => return format!("ringfort sink pull {name} --into events"),
         Some(Subject::Bucket(_)) | None => {}
     }
-    let buckets = node.buckets();
+    let buckets = node.control.buckets();
     let first = buckets.first().map_or("BUCKET", |(name, _)| name.as_ref());
     let place = rights.only.first().map_or_else(|| first.to_owned(), ToString::to_string);
     let (bucket, begin) = place.split_once('/').unwrap_or((&place, ""));
@@ -132,7 +132,7 @@ fn first_use(node: &Node, rights: &Rights) -> String {
 
 fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
     let id = path::segment(uri.path(), 2)?;
-    let found = node.tokens().into_iter().find(|token| token.id.to_string() == id);
+    let found = node.access.tokens().into_iter().find(|token| token.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "token", name: id }.into())
 }
 
@@ -146,6 +146,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 /// `POST /settings/tokens/{id}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let token = one(&node, &uri)?;
-    node.remove_token(&visit.caller, &token.id.to_string()).await?;
+    node.access.remove_token(&visit.caller, &token.id.to_string()).await?;
     Ok(page::see_other("/settings/tokens?done=removed"))
 }

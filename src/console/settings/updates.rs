@@ -8,15 +8,15 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{form, page, show};
+use ringfort_admin::update::Order;
+use ringfort_admin::update::view::{MachineView, UpdateView};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_node::error::NodeError;
-use ringfort_node::update::Order;
-use ringfort_node::update::download::Channel;
-use ringfort_node::update::view::{MachineView, UpdateView};
 use ringfort_proto::access::scope::Need;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::vendor::Channel;
 
 /// The page, and where a file goes.
 pub const PATH: &str = "/settings/updates";
@@ -46,14 +46,14 @@ pub struct Live {
 /// What a live view of it shows; with its buttons where whoever looks may press them.
 #[must_use]
 pub fn live(node: &Node, may_update: bool) -> Live {
-    Live { view: node.update_view(), may_update }
+    Live { view: node.updates.view(), may_update }
 }
 
 fn draw(node: &Node, visit: &Visit) -> Updates {
     let mut page = Page::new(node, visit, Section::Settings, "Updates");
     "/live?view=updates".clone_into(&mut page.live);
     let may_update = visit.caller.may(Need::Admin);
-    Updates { page, view: node.update_view(), may_update, done: "", wrong: String::new() }
+    Updates { page, view: node.updates.view(), may_update, done: "", wrong: String::new() }
 }
 
 /// `GET /settings/updates`.
@@ -67,7 +67,7 @@ pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) ->
     let (parts, body) = request.into_parts();
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     upload.fields().await?;
-    answer(&node, &visit, node.offer_release(&visit.caller, upload.file(), true).await.map(|_view| PATH))
+    answer(&node, &visit, node.updates.offer_release(&visit.caller, upload.file(), true).await.map(|_view| PATH))
 }
 
 /// `POST /settings/updates/order`.
@@ -76,11 +76,11 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let name = form.text("order");
     if name == "fetch" {
-        let found = node.fetch_release(&visit.caller, Channel::Stable, true).await;
+        let found = node.updates.fetch_release(&visit.caller, Channel::Stable, true).await;
         return answer(&node, &visit, found.map(|found| found.map_or("/settings/updates?done=newest", |_view| PATH)));
     }
     let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
-    let ordered = node.order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
+    let ordered = node.updates.order(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
     answer(&node, &visit, ordered.map(|_view| PATH))
 }
 

@@ -7,14 +7,14 @@ use axum::http::Uri;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, login, page, settings, show};
+use ringfort_admin::access::users::UserView;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_http::{host, path};
 use ringfort_node::Node;
-use ringfort_node::access::users::UserView;
-use ringfort_node::error::NodeError;
 use ringfort_proto::access::scope::Scope;
+use ringfort_runtime::error::NodeError;
 
 /// One user's page, as axum matches it.
 pub const ONE: &str = "/settings/users/{name}";
@@ -57,7 +57,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The user is removed and signed out everywhere.")])?;
     let page = Page::new(&node, &visit, Section::Access, "Users");
     let users =
-        Users { page, users: node.users(), name: String::new(), ticked: Vec::new(), wrong: String::new(), done };
+        Users { page, users: node.access.users(), name: String::new(), ticked: Vec::new(), wrong: String::new(), done };
     std::future::ready(page::render(&users)).await
 }
 
@@ -71,28 +71,28 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     let page = Page::new(&node, &visit, Section::Access, "Users");
     let (name, ticked) = (form.text("name").to_owned(), form.all("scope").filter_map(Scope::parse).collect());
     let wrong = show::sentence(&problem.detail);
-    page::render_refused(&problem, &Users { page, users: node.users(), name, ticked, wrong, done: "" })
+    page::render_refused(&problem, &Users { page, users: node.access.users(), name, ticked, wrong, done: "" })
 }
 
 async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(), Problem> {
     let name = form.text("name");
-    if node.users().iter().any(|user| user.name == name) {
+    if node.access.users().iter().any(|user| user.name == name) {
         let detail = format!("there is a user `{name}` already; nothing was changed");
         return Err(Problem::unprocessable("taken", detail));
     }
     let scopes = settings::scopes(form)?;
     // Without a password it signs in with one-time links only.
     if form.text("password").is_empty() && form.text("again").is_empty() {
-        node.set_scopes(&visit.caller, name, scopes).await?;
+        node.access.set_scopes(&visit.caller, name, scopes).await?;
     } else {
-        node.put_user(&visit.caller, name, login::repeated(form)?, scopes).await?;
+        node.access.put_user(&visit.caller, name, login::repeated(form)?, scopes).await?;
     }
     Ok(())
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
     let name = path::segment(uri.path(), 2)?;
-    let found = node.users().into_iter().find(|user| user.name == name);
+    let found = node.access.users().into_iter().find(|user| user.name == name);
     found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }
 
@@ -139,7 +139,7 @@ async fn change_password(
     user: &UserView,
     password: Redacted<String>,
 ) -> Result<(), Problem> {
-    Ok(node.set_password(&visit.caller, &user.name, password).await?)
+    Ok(node.access.set_password(&visit.caller, &user.name, password).await?)
 }
 
 /// `POST /settings/users/{name}/scopes`.
@@ -148,7 +148,7 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Requ
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let user = one(&node, &parts.uri)?;
     let changed = match settings::scopes(&form) {
-        Ok(scopes) => node.set_scopes(&visit.caller, &user.name, scopes).await.map_err(Problem::from),
+        Ok(scopes) => node.access.set_scopes(&visit.caller, &user.name, scopes).await.map_err(Problem::from),
         Err(problem) => Err(problem),
     };
     match changed {
@@ -161,7 +161,7 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Requ
 pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _body) = request.into_parts();
     let user = one(&node, &parts.uri)?;
-    let made = node.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
+    let made = node.access.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
     let link = format!("{}/sign-in/link/{}", host::origin(&node, &parts), made.code.reveal());
     let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
     let link_until = time::rfc3339(made.expires_ms);
@@ -171,7 +171,7 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
 /// `POST /settings/users/{name}/remove`.
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let user = one(&node, &uri)?;
-    match node.remove_user(&visit.caller, &user.name).await {
+    match node.access.remove_user(&visit.caller, &user.name).await {
         Ok(()) => Ok(page::see_other("/settings/users?done=removed")),
         Err(error) => again(&node, &visit, user, &error.into()),
     }

@@ -19,7 +19,7 @@ pub fn guard(node: &Node, credential: Option<Credential>, response: Response) ->
     let node = node.clone();
     response.map(|body| {
         Body::from_stream(body.into_data_stream().map(move |piece| -> Result<_, BoxError> {
-            node.control().check_credential(&credential)?;
+            node.control.check_credential(&credential)?;
             piece.map_err(axum::Error::into_inner)
         }))
     })

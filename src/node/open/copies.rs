@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::access::certificate::Authority;
-use crate::cluster::join;
 use crate::open::NodeOpenError;
 use ringfort_base::id::NodeId;
+use ringfort_cluster::join;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::control;
+use ringfort_runtime::certificate::Authority;
 use ringfort_store::identity::Identity;
 
 /// Other nodes of its cluster that are where the join token of a node leads that is in already: the command that it joined by

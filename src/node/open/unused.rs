@@ -9,9 +9,9 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::cluster::join;
-use crate::cluster::join::{Applicant, JoinError, NONCE_FILE};
 use crate::open::NodeOpenError;
+use ringfort_cluster::join;
+use ringfort_cluster::join::{Applicant, JoinError, NONCE_FILE};
 use ringfort_control::recover;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;

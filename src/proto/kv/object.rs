@@ -1,5 +1,5 @@
 //! An object: what one key holds, read-modify-write of it as a pure function ([`apply`]), and the merge of two replicas'
-//! views ([`merge`]). Who calls them in which order is the business of `node::kv::requests`, what is on disk that of `store`.
+//! views ([`merge`]). Who calls them in which order is the business of `kv::requests`, what is on disk that of `store`.
 //!
 //! Invariants: every sibling's dot is covered by the object's context; no two siblings share a dot; an `lww` object has
 //! one sibling at most.

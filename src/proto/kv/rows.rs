@@ -1,5 +1,5 @@
 //! Merges the rows of several owners into one list or export, and chooses the owners for each partition.
-//! `node::kv::list` sends the requests.
+//! `kv::list` sends the requests.
 //!
 //! A list asks as many synced owners of each partition as a read needs. Each sends its rows in key order. Tombstones are
 //! included, so an owner that missed a deletion cannot bring the key back. A key is complete once every asked owner has

@@ -1,5 +1,5 @@
 //! Keys of a `strong` bucket are linearizable. Each key is its own instance of CASPaxos (Rystsov 2018), so there is no leader
-//! and no log. `node::kv::strong` drives these cores, and the simulator does the same in `tests/sim/node/strong.rs`.
+//! and no log. `kv::strong` drives these cores, and the simulator does the same in `tests/sim/node/strong.rs`.
 //!
 //! 1. A [`proposer`] asks the owners to promise a new ballot, and takes the state with the highest accepted ballot.
 //! 2. It applies its [`operation`]s to that state and has the owners accept the result, also if nothing changed.

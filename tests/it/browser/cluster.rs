@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use hyper::Method;
-use ringfort::node::diagnostics::logs;
+use ringfort::diagnostics::logs;
 use serde_json::{Value, json};
 
 use crate::browser::driver::Browser;

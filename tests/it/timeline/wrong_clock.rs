@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ringfort::base::id::NodeId;
 use ringfort::base::time;
-use ringfort::node::diagnostics::logs::{read_mark, reader};
+use ringfort::diagnostics::logs::{read_mark, reader};
 use ringfort::proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort::proto::diagnostics::logline::Record;
 use ringfort::proto::diagnostics::logline::stamp::Stamp;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::cli::client::full;
-use ringfort::node::diagnostics::status::TARGET;
+use ringfort::runtime::program::TARGET;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

@@ -17,7 +17,7 @@ use crate::alone::{AloneArguments, Signals, descendants};
 use crate::output;
 use ringfort_base::limits::TASK_POLL;
 use ringfort_base::time;
-use ringfort_node::diagnostics::supervisor;
+use ringfort_diagnostics::supervisor;
 
 /// Does the work of a copy and returns its exit status; none in the process that the user started.
 pub(in crate::alone) async fn run_role(arguments: &AloneArguments) -> io::Result<Option<u8>> {

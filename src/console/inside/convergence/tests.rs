@@ -2,7 +2,7 @@
 
 use super::{light, sentence, why};
 use ringfort_base::id::NodeId;
-use ringfort_node::cluster::repair::nodes::NodeConvergence;
+use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_proto::diagnostics::agree::{Part, Verdict};
 
 fn row(id: u64, name: &str) -> NodeConvergence {

@@ -1,0 +1,176 @@
+//! Access control identifies callers and manages tokens and users. An API token has 256 random bits and is stored as
+//! its SHA-256. Passwords are stored as argon2id hashes. `proto::access::scope` alone decides what a scope allows.
+//! [`crate::access::session`] signs people in.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::access::hasher::Hasher;
+use crate::access::session::claim::Claim;
+use crate::access::session::guard::Guard;
+use crate::access::session::link::Links;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_cluster::invites::Invites;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::{Applied, Command, Refused, Token};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::addresses::Addresses;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::admission::share::Owner;
+use ringfort_runtime::caller::{Caller, random_secret};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+
+pub mod audit;
+pub mod certificate;
+pub mod departure;
+pub mod hasher;
+pub mod operators;
+pub mod refusals;
+pub mod session;
+pub mod users;
+
+/// Before every token: tells a leaked one from noise, for people and scanners.
+pub const TOKEN_PREFIX: &str = "rf_";
+
+/// Why a bearer token or a session does not open anything. Told apart in the log only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BadToken {
+    /// Not one of this cluster.
+    Unknown,
+    Expired,
+}
+
+/// A token as shown in lists: never its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct TokenView {
+    pub id: u64,
+    pub name: String,
+    pub scopes: Vec<Scope>,
+    /// The data that it reaches, such as `readings/site-7/`; empty for all.
+    pub only: Vec<String>,
+    pub made: String,
+    pub expires: Option<String>,
+}
+
+/// Identifies callers, and manages tokens, users and sessions.
+pub struct Access {
+    addresses: Arc<Addresses>,
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    pub(crate) hasher: Hasher,
+    guard: Mutex<Guard>,
+    claim: Mutex<Option<Claim>>,
+    links: Mutex<Links>,
+}
+
+impl Access {
+    pub fn new(runtime: &Runtime) -> Result<Self, NodeError> {
+        Ok(Self {
+            addresses: runtime.addresses.clone(),
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            permits: runtime.permits.clone(),
+            stopping: runtime.stopping.clone(),
+            hasher: Hasher::default(),
+            guard: Mutex::new(Guard::new(&random_secret()?)),
+            claim: Mutex::default(),
+            links: Mutex::default(),
+        })
+    }
+
+    /// Who a bearer token belongs to.
+    ///
+    /// # Errors
+    /// [`BadToken`].
+    pub fn caller_of(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
+        let hash = checksum::sha256(&[bearer.as_bytes()]);
+        let state = self.control.state();
+        // Hashes of 256 random bits may be compared plainly: what the time tells is not the secret.
+        let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
+        match token.expires_ms {
+            Some(expires) if time::wall_ms() >= expires => Err(BadToken::Expired),
+            Some(_) | None => Ok(Caller {
+                name: token.name.as_str().into(),
+                scopes: token.rights.scopes.as_slice().into(),
+                only: token.rights.only.as_slice().into(),
+                via: Via::Token,
+                from,
+                session: None,
+                token: Some(*id),
+                device: None,
+                share: token.rights.is_for_devices().then(|| self.permits.shares.of(Owner::Token(*id))),
+            }),
+        }
+    }
+
+    /// Makes a token and returns its number and secret, which is kept nowhere.
+    ///
+    /// # Errors
+    /// [`NodeError`]; also for a name of digits, which would be taken for the number of another token.
+    pub async fn add_token(
+        &self,
+        caller: &Caller,
+        name: &str,
+        rights: Rights,
+        ttl_ms: Option<u64>,
+    ) -> Result<(u64, Redacted<String>), NodeError> {
+        // Not where it is applied: journals may hold such names from before.
+        if !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_digit()) {
+            let rule = "a token's name is more than a number, as each token has a number too";
+            return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
+        }
+        let secret = format!("{TOKEN_PREFIX}{}", codec::base64url(&random_secret()?));
+        let made_ms = time::wall_ms();
+        let token = Token {
+            name: name.to_owned(),
+            hash: checksum::sha256(&[secret.as_bytes()]),
+            rights,
+            made_ms,
+            expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
+        };
+        let applied = self.control.order(caller, Command::AddToken(token)).await?;
+        let id = if let Applied::TokenAdded(id) = applied { id } else { 0 };
+        Ok((id, Redacted::new(secret)))
+    }
+
+    /// Removes a token by its number or name.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`] and others.
+    pub async fn remove_token(&self, caller: &Caller, which: &str) -> Result<(), NodeError> {
+        let state = self.control.state();
+        let by_name = || state.tokens.iter().find(|(_, token)| token.name == which);
+        let by_number = which.parse().ok().and_then(|id| state.tokens.get_key_value(&id));
+        let found = by_number.or_else(by_name);
+        let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
+        let what = format!("removes token {id}, `{}`", token.name);
+        self.control.order_in_words(caller, what, Command::RemoveToken { id: *id }).await?;
+        Invites::new(&self.control.group).remove_revoked(caller).await;
+        Ok(())
+    }
+
+    /// All tokens in the order of their making.
+    #[must_use]
+    pub fn tokens(&self) -> Vec<TokenView> {
+        let view = |(id, token): (&u64, &Token)| TokenView {
+            id: *id,
+            name: token.name.clone(),
+            scopes: token.rights.scopes.clone(),
+            only: token.rights.only.iter().map(ToString::to_string).collect(),
+            made: time::rfc3339(token.made_ms),
+            expires: token.expires_ms.map(time::rfc3339),
+        };
+        self.control.state().tokens.iter().map(view).collect()
+    }
+}

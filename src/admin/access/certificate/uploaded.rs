@@ -1,0 +1,128 @@
+//! A certificate that an admin uploads. It stays on the machine that took it, so its key is in no control state and in
+//! no backup. `tls_cert` in the machine's file wins.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use super::{Files, InvalidFile, parse};
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::certificate::{CertificateView, UPLOADED};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::data_dir;
+
+/// The key and the chain in one file, so that both change at once.
+const FILE: &str = "identity/uploaded.pem";
+
+/// The uploaded certificate of a data directory. Blocks.
+#[must_use]
+pub fn files(data: &Path) -> Option<Files> {
+    let path = data.join(FILE);
+    path.exists().then(|| Files { certificate: path.clone(), key: path })
+}
+
+pub(super) fn is_it(files: &Files) -> bool {
+    files.certificate.ends_with(FILE)
+}
+
+pub struct Uploads {
+    path: PathBuf,
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+}
+
+impl Uploads {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            path: runtime.disk.dir().join(FILE),
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+        }
+    }
+
+    /// Shows this certificate to new connections. `key` may be empty if `certificate` has the key too.
+    ///
+    /// # Errors
+    /// The two do not fit or are not valid now, or this machine cannot show them.
+    pub async fn put(&self, caller: &Caller, certificate: &[u8], key: &[u8]) -> Result<CertificateView, NodeError> {
+        match self.configuration.now().certificate.as_ref().map(|shown| shown.origin) {
+            None => return Err(Reason::Conflict.because("this machine does not listen for HTTPS").into()),
+            Some(super::FILE) => {
+                return Err(Reason::Conflict.because("`tls_cert` in this machine's file wins over an upload").into());
+            }
+            Some(_) => {}
+        }
+        let (pem, view) = checked(certificate, key).map_err(|why| Reason::Invalid.because(why))?;
+        let what = format!("uploads a certificate to {}: {}", self.cluster.who.name, view.fingerprint);
+        self.change(caller, what, move |path| data_dir::write_whole(path, pem.as_bytes())).await?;
+        Ok(view)
+    }
+
+    /// Goes back to the certificate of the cluster's authority.
+    ///
+    /// # Errors
+    /// None was uploaded.
+    pub async fn remove(&self, caller: &Caller) -> Result<(), NodeError> {
+        if !self.path.exists() {
+            return Err(Reason::NotFound.because("no certificate was uploaded to this machine").into());
+        }
+        self.change(caller, format!("takes the uploaded certificate off {}", self.cluster.who.name), |path| {
+            fs::remove_file(path)
+        })
+        .await
+    }
+
+    async fn change(
+        &self,
+        caller: &Caller,
+        what: String,
+        change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), NodeError> {
+        // The audit comes first: without it nothing changes.
+        self.control.order_in_words(caller, what, Command::NoteAccess).await?;
+        let (path, doing) = (self.path.clone(), "storing the certificate");
+        worker::block(doing, move || change(&path).map_err(|source| NodeError::Io { doing, source })).await?;
+        self.configuration.reload(Reload::Certificate).await.map(drop)
+    }
+}
+
+fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), String> {
+    // Every DER file begins with a SEQUENCE.
+    if [certificate, key].iter().any(|file| file.first() == Some(&0x30)) {
+        return Err(
+            "this is a binary file, such as .pfx, .p12 or .der, and PEM text is needed; convert it with `openssl \
+                    pkcs12 -in FILE -noenc` or `openssl x509 -inform der -in FILE`"
+                .to_owned(),
+        );
+    }
+    // PEM is ASCII. This drops byte order marks and the zeros of UTF-16.
+    let ascii = |file: &[u8]| {
+        file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect::<String>()
+    };
+    let pem = format!("{}\n{}\n", ascii(certificate).trim(), ascii(key).trim());
+    if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
+        return Err("the files are too large for a certificate and its key".to_owned());
+    }
+    let shown = parse(pem.as_bytes(), pem.as_bytes(), UPLOADED).map_err(|unfit| match unfit {
+        InvalidFile::Certificate(why) => format!("the certificate file {why}"),
+        InvalidFile::Key(why) => format!("the key file {why}"),
+    })?;
+    let CertificateView { not_before_ms, not_after_ms, .. } = shown.view;
+    if !(not_before_ms..=not_after_ms).contains(&time::wall_ms()) {
+        return Err(format!(
+            "the certificate is valid only from {} to {}",
+            time::rfc3339(not_before_ms),
+            time::rfc3339(not_after_ms)
+        ));
+    }
+    Ok((pem, shown.view))
+}

@@ -1,0 +1,94 @@
+//! Deletes the authority's key when this node has left its cluster or was removed, and remembers that over restarts.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::access::operators::IdentityFiles;
+use ringfort_base::time;
+use ringfort_proto::control::members::MemberState;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::identity::removed;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// A node that was recovered by mistake tells the healthy majority that it is removed. So a peer's claim destroys the
+/// key only after this long without a control group.
+const WITHOUT_CONTROL_MIN: Duration = Duration::from_secs(10);
+
+/// Contact with a leader can outlast a real removal by a moment. Contact this long after a peer's claim refutes it.
+const REFUTED_AFTER: Duration = Duration::from_secs(5);
+
+/// Why this node is no longer a member, if an earlier run recorded that.
+#[must_use]
+pub fn remembered(data: &Path) -> OnceLock<String> {
+    removed::reason(&data.join("identity")).map(OnceLock::from).unwrap_or_default()
+}
+
+/// Runs until the node stops.
+pub async fn watch(identity_files: Arc<IdentityFiles>) {
+    let (mut moved, mut warned) = (identity_files.control.moved(), false);
+    let mut claimed_at = None;
+    let mut is_refuted = false;
+    loop {
+        if identity_files.control.cast_out.get().is_some() {
+            is_refuted |=
+                refutes(identity_files.control.group.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
+        }
+        if let Some(reason) = confirmed_reason(&identity_files, is_refuted) {
+            match mark(&identity_files, identity_files.control.cast_out.get_or_init(|| reason).clone()).await {
+                Ok(()) => break,
+                Err(_) if warned => {}
+                Err(error) => {
+                    warned = true;
+                    tracing::error!(%error, "this machine is no longer in the cluster; make sure that ca.key is deleted");
+                }
+            }
+        }
+        // Checked last, because operators stop a node right after it has left.
+        if identity_files.stopping.has_begun() {
+            return;
+        }
+        tokio::select! {
+            () = identity_files.stopping.begun() => {}
+            _changed = tokio::time::timeout(CHECK_EVERY, moved.changed()) => {}
+        }
+    }
+    tracing::info!("this machine is no longer in the cluster; it has deleted the authority's key and accepts no token");
+    identity_files.stopping.begun().await;
+}
+
+fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
+    contact_age.is_some_and(|age| age + REFUTED_AFTER <= claim_age)
+}
+
+fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<String> {
+    let state = identity_files.control.state();
+    let me = state.members.get(&identity_files.cluster.who.node);
+    if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
+        return Some(me.reason.clone());
+    }
+    let claim = identity_files.control.cast_out.get().filter(|_| !is_refuted)?;
+    let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
+    (expected || identity_files.control.age().is_some_and(|age| age >= WITHOUT_CONTROL_MIN)).then(|| claim.clone())
+}
+
+async fn mark(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
+    let (dir, doing) = (identity_files.disk.dir().join("identity"), "marking this machine as removed");
+    worker::block(doing, move || removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::refutes;
+
+    #[test]
+    fn only_contact_well_after_a_claim_refutes_it() {
+        let ago = Duration::from_secs;
+        assert!(refutes(Some(ago(20)), ago(60)), "the majority was lost long after the claim");
+        assert!(!refutes(Some(ago(59)), ago(60)) && !refutes(Some(ago(90)), ago(60)) && !refutes(None, ago(60)));
+    }
+}

@@ -1,0 +1,112 @@
+//! Copies the operators to `identity/operators` for the rescue console, at the start and after each change. An operator
+//! is a user who has a password and may observe the node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::access::departure;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::{NO_PASSWORD, State, User};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::identity::operators;
+use ringfort_store::identity::operators::{Operator, Operators};
+
+/// How often the file of operators is written again where writing it failed.
+const OPERATORS_EVERY: Duration = Duration::from_secs(5);
+
+/// Keeps the files in `identity/` in step with the control state.
+pub struct IdentityFiles {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) disk: Arc<DataDisk>,
+    pub(crate) stopping: Stopping,
+}
+
+impl IdentityFiles {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+        }
+    }
+
+    /// Keeps `identity/` in step with the control state until the node stops: the operators, and the node's own removal.
+    pub async fn run(self: Arc<Self>) {
+        tokio::join!(self.copy_operators(), departure::watch(self.clone()));
+    }
+
+    async fn copy_operators(&self) {
+        let mut moved = self.control.moved();
+        let mut again = tokio::time::interval(OPERATORS_EVERY);
+        again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut written = None;
+        loop {
+            self.note_operators(&mut written).await;
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                Ok(()) = moved.changed() => {}
+                _at = again.tick() => {}
+            }
+        }
+    }
+
+    async fn note_operators(&self, written: &mut Option<Operators>) {
+        let wanted = if self.control.check_membership().is_ok() {
+            operators_of(&self.control.state())
+        } else {
+            Operators::new()
+        };
+        if written.as_ref() == Some(&wanted) {
+            return;
+        }
+        let (dir, noted) = (self.disk.dir().join("identity"), wanted.clone());
+        let done = worker::block("noting operators", move || {
+            // An unchanged file costs no disk at every start.
+            if operators::read(&dir).ok().flatten().as_ref() == Some(&noted) {
+                return Ok(());
+            }
+            let failed = |error| NodeError::Io { doing: "noting operators", source: std::io::Error::other(error) };
+            operators::write(&dir, &noted).map_err(failed)
+        });
+        match done.await {
+            Ok(()) => *written = Some(wanted),
+            Err(error) => tracing::warn!(%error, "who may sign in to the rescue console could not be written down"),
+        }
+    }
+}
+
+fn operators_of(state: &State) -> Operators {
+    let sees = |user: &&User| user.password_hash != NO_PASSWORD && Need::Observe.met_by(&user.scopes);
+    let noted = |user: &User| Operator { scopes: user.scopes.clone(), password_hash: user.password_hash.clone() };
+    let people = state.users.iter().filter(|(_, user)| sees(user));
+    people.map(|(name, user)| (name.clone(), noted(user))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::operators_of;
+    use ringfort_proto::access::scope::Scope;
+    use ringfort_proto::control::{NO_PASSWORD, State, User};
+
+    #[test]
+    fn only_who_has_a_password_and_may_see_the_node_is_noted() {
+        let user = |hash: &str, scope| User { password_hash: hash.to_owned(), scopes: vec![scope], made_ms: 1 };
+        let mut state = State::default();
+        for (name, hash, scope) in [
+            ("ann", "h", Scope::Operate),
+            ("bob", NO_PASSWORD, Scope::Admin),
+            ("cat", "h", Scope::DeviceRead),
+            ("dan", "h", Scope::Admin),
+        ] {
+            state.users.insert(name.to_owned(), user(hash, scope));
+        }
+        assert_eq!(operators_of(&state).into_keys().collect::<Vec<_>>(), ["ann", "dan"]);
+    }
+}

@@ -1,0 +1,138 @@
+//! Logs refused callers, a few a minute plus a count of the rest, so that they cannot fill the disk. It also counts
+//! refused requests: their share of the last minute, and each group of them in a [`table`]. Both can raise an alarm.
+
+pub mod table;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use ringfort_proto::diagnostics::refusals::{Group, Table, TokenState};
+use serde_json::json;
+
+use ringfort_base::time;
+use ringfort_features::fleets::Fleets;
+use ringfort_proto::diagnostics::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
+use ringfort_proto::diagnostics::alarm::rejections::{ManyRejected, Rejection, Rejections};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Telemetry;
+
+/// Lines of the log about refused callers within [`LOG_REFUSALS_EVERY`]; the next one counts the rest.
+const LOG_REFUSALS_MAX: u32 = 10;
+/// See [`LOG_REFUSALS_MAX`].
+const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
+
+/// Refusals of one kind.
+#[derive(Default)]
+pub struct Lines(Mutex<RecentRefusals>);
+
+/// Of each kind, so that a flood of one does not hide the other.
+pub struct Refusals {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    telemetry: Arc<Telemetry>,
+    table: Mutex<Table>,
+    fleets: Arc<Fleets>,
+    /// Tokens and sessions that are not known.
+    pub unknown: Lines,
+    /// Callers who are known and may not.
+    pub not_enough: Lines,
+    /// Requests that name another host.
+    pub misdirected: Lines,
+    tokens: Mutex<RefusedTokens>,
+    rejections: Mutex<Rejections>,
+}
+
+impl Refusals {
+    pub fn new(runtime: &Runtime, fleets: Arc<Fleets>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            telemetry: runtime.telemetry.clone(),
+            table: Default::default(),
+            fleets,
+            unknown: Default::default(),
+            not_enough: Default::default(),
+            misdirected: Default::default(),
+            tokens: Default::default(),
+            rejections: Default::default(),
+        }
+    }
+
+    /// A token did not open what somebody there asked for.
+    pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
+        let mut tokens = self.tokens.lock();
+        tokens.note(why, from, time::steady_ms().0);
+    }
+
+    /// What was refused in the last minute, where it is much.
+    pub fn many_rejected(&self, asked: u64) -> Option<ManyRejected> {
+        self.rejections.lock().many(asked, time::steady_ms().0)
+    }
+
+    /// Those of the last minute, where they are many.
+    pub fn many_tokens(&self) -> Option<ManyRefused> {
+        self.tokens.lock().many(time::steady_ms().0)
+    }
+
+    /// Counts that whoever asked was turned away.
+    pub fn note_rejection(&self, rejection: Rejection<'_>) {
+        if !rejection.counted {
+            let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
+            self.count_group(&group, rejection.from);
+        }
+        self.rejections.lock().note(rejection, self.telemetry.of_values(), time::steady_ms().0);
+    }
+}
+
+impl Subsystem for Refusals {
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::of_all_machines("refused", async { json!(self.view().await) }))
+    }
+}
+
+#[derive(Default)]
+struct RecentRefusals {
+    since: Option<Instant>,
+    lines: u32,
+    dropped: u64,
+}
+
+impl Lines {
+    /// Whether to log one now, with how many were not logged before it.
+    pub fn admit(&self, now: Instant) -> Option<u64> {
+        let mut lately = self.0.lock();
+        if lately.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_REFUSALS_EVERY) {
+            lately.since = Some(now);
+            lately.lines = 0;
+        }
+        if lately.lines >= LOG_REFUSALS_MAX {
+            lately.dropped += 1;
+            return None;
+        }
+        lately.lines += 1;
+        Some(std::mem::take(&mut lately.dropped))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LOG_REFUSALS_EVERY;
+    use super::LOG_REFUSALS_MAX;
+    use super::Lines;
+    use ringfort_base::time;
+
+    #[test]
+    fn a_few_lines_a_minute_count_what_is_left_out() {
+        let (refusals, start) = (Lines::default(), time::mono());
+        let logged = (0..1000).filter(|_| refusals.admit(start).is_some()).count();
+        assert_eq!(logged, LOG_REFUSALS_MAX as usize);
+        assert_eq!(refusals.admit(start + LOG_REFUSALS_EVERY), Some(1000 - u64::from(LOG_REFUSALS_MAX)));
+        assert_eq!(refusals.admit(start + LOG_REFUSALS_EVERY), Some(0));
+    }
+}

@@ -1,0 +1,212 @@
+//! The table of refused requests: who was refused what, since when. It holds names that the cluster gave out and valid
+//! bucket names, and nothing else of a request.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ringfort_proto::control::fleets::Lapse;
+use serde::{Deserialize, Serialize};
+
+use super::Refusals;
+use ringfort_base::{checksum, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::diagnostics::alarm::Moment;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::refusals::{GROUPS_MAX, Group, Row, TokenState};
+use ringfort_proto::kv::key;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+
+/// What a request showed to get in.
+#[derive(Debug, Clone)]
+pub enum Shown {
+    /// No token: nothing, a session, or the control socket.
+    Nothing { is_let_in: bool },
+    /// The name of a valid token.
+    Token(Arc<str>),
+    /// The hash of a token that opens nothing.
+    Invalid([u8; 32]),
+}
+
+impl Shown {
+    #[must_use]
+    pub fn of(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
+        match caller {
+            Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
+            Some(caller) => Self::Nothing { is_let_in: caller.via != Via::Anonymous },
+            None => bearer()
+                .map_or(Self::Nothing { is_let_in: false }, |it| Self::Invalid(checksum::sha256(&[it.as_bytes()]))),
+        }
+    }
+}
+
+/// One group of refused requests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusalView {
+    pub code: String,
+    /// The token's name.
+    pub token: Option<String>,
+    pub token_state: TokenState,
+    pub bucket: Option<String>,
+    pub count: u64,
+    pub first: String,
+    pub last: String,
+    /// The address of the last request.
+    pub from: Option<IpAddr>,
+    pub keeps_failing: bool,
+    /// The machines that refused them.
+    pub machines: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RefusalsView {
+    /// Those that keep failing first, then the latest.
+    pub refused: Vec<RefusalView>,
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl RefusalView {
+    /// The token's name, and what is wrong with it.
+    #[must_use]
+    pub fn token_in_words(&self) -> String {
+        match (&self.token, self.token_state) {
+            (Some(name), TokenState::Valid) => name.clone(),
+            (Some(name), state) => format!("{name} ({})", state.name()),
+            (None, state) => format!("({})", state.name()),
+        }
+    }
+
+    /// Whether the token is the reason.
+    #[must_use]
+    pub fn is_of_token(&self) -> bool {
+        ["unauthorized", "forbidden"].contains(&self.code.as_str())
+    }
+
+    fn add(&mut self, other: Self) {
+        if other.last > self.last {
+            (self.last, self.from) = (other.last, other.from);
+        }
+        self.first = other.first.min(self.first.clone());
+        self.count += other.count;
+        self.keeps_failing |= other.keeps_failing;
+        self.machines.extend(other.machines);
+    }
+}
+
+/// Whether a code says that the cluster failed. Other alarms name the cause then. A limit, such as `busy`, is no failure.
+fn is_failure_of_cluster(code: &str) -> bool {
+    const CODES: [&str; 13] = [
+        "no_quorum",
+        "outcome_unknown",
+        "no_control",
+        "no_contact",
+        "stopping",
+        "restoring",
+        "not_a_member",
+        "index_failed",
+        "index_building",
+        "files_gone",
+        "disk_full",
+        "corrupt",
+        "internal",
+    ];
+    CODES.contains(&code)
+}
+
+impl Refusals {
+    /// Counts a refused request. `bucket` is what it named, unchecked.
+    pub fn count(&self, code: &'static str, shown: &Shown, bucket: Option<&str>, from: Option<IpAddr>) {
+        let state = self.control.state();
+        let (token_state, token) = match shown {
+            Shown::Nothing { .. } => (TokenState::None, None),
+            Shown::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
+            Shown::Invalid(hash) => match (state.token_with_hash(hash), state.removed_token(hash)) {
+                (Some((_, token)), _) => (TokenState::Expired, Some(token.name.as_str().into())),
+                (None, Some(name)) => (TokenState::Removed, Some(name.into())),
+                (None, None) => match self.fleets.recognise(hash) {
+                    Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
+                    Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
+                    Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
+                    Some((_, Some(Lapse::TooEarly))) | None => (TokenState::Unknown, None),
+                },
+            },
+        };
+        // A stranger must not get words of their own into a report.
+        let is_let_in = matches!(shown, Shown::Token(_) | Shown::Nothing { is_let_in: true });
+        let bucket = bucket
+            .filter(|name| key::check_bucket_name(name).is_ok() && (is_let_in || state.buckets.contains_key(*name)));
+        self.count_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, from);
+    }
+
+    pub(super) fn count_group(&self, group: &Group, from: Option<IpAddr>) {
+        self.table.lock().count(group, from, Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() });
+    }
+
+    fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
+        let (table, steady_ms) = (self.table.lock(), time::steady_ms().0);
+        let view = |(group, row): (&Group, &Row)| {
+            // An admin who blocks a device wants it refused.
+            let needs_nobody = is_failure_of_cluster(group.code) || group.code == "device_blocked";
+            let keeps_failing = row.keeps_failing(group, steady_ms) && !needs_nobody;
+            wanted(keeps_failing).then(|| RefusalView {
+                code: group.code.to_owned(),
+                token: group.token.as_deref().map(str::to_owned),
+                token_state: group.token_state,
+                bucket: group.bucket.clone(),
+                count: row.count,
+                first: time::rfc3339(row.first_ms),
+                last: time::rfc3339(row.last_ms),
+                from: row.last_from,
+                keeps_failing,
+                machines: vec![self.cluster.who.name.clone()],
+            })
+        };
+        table.rows.iter().filter_map(view).collect()
+    }
+
+    pub fn rows_here(&self) -> Vec<RefusalView> {
+        self.rows(|_| true)
+    }
+
+    /// The groups that keep failing at this machine, the largest first.
+    pub fn failing(&self) -> Vec<RefusalView> {
+        let mut rows = self.rows(|keeps_failing| keeps_failing);
+        rows.sort_by_key(|row| std::cmp::Reverse(row.count));
+        rows
+    }
+
+    /// The tables of all machines, added up.
+    pub async fn view(&self) -> RefusalsView {
+        let (tables, unanswered) =
+            self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.rows_here() }).await;
+        let mut groups = BTreeMap::<_, RefusalView>::new();
+        for row in tables.into_iter().flatten() {
+            let key = (row.code.clone(), row.token_state, row.token.clone(), row.bucket.clone());
+            match groups.get_mut(&key) {
+                Some(known) => known.add(row),
+                None => drop(groups.insert(key, row)),
+            }
+        }
+        let mut refused = Vec::from_iter(groups.into_values());
+        refused.sort_by(|one, other| (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last)));
+        refused.truncate(GROUPS_MAX);
+        RefusalsView { refused, unanswered }
+    }
+
+    /// For `/metrics`. The names of tokens and buckets have no character that a label must escape.
+    pub fn prometheus(&self) -> String {
+        const NAME: &str = "ringfort_refused_total";
+        let mut text = format!("# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n");
+        let mut line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {
+            let labels = format!("code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\"");
+            let _infallible = writeln!(text, "{NAME}{{{labels}}} {count}");
+        };
+        for RefusalView { code, token, token_state, bucket, count, .. } in self.rows_here() {
+            line(&code, &token.unwrap_or_default(), token_state.name(), &bucket.unwrap_or_default(), count);
+        }
+        line("other", "", TokenState::None.name(), "", self.table.lock().dropped);
+        text
+    }
+}

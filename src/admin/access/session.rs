@@ -1,0 +1,251 @@
+//! Signs users in with a password, the claim code of a first run, or a one-time link.
+//! [`ringfort_proto::access::throttle`] slows down guessing. An unknown name takes as long as a known one. No lockout is
+//! total: another address still works, and the node's own machine always does.
+
+use std::net::IpAddr;
+
+use crate::access::{Access, BadToken};
+use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::control;
+use ringfort_proto::control::{Command, Refused, SessionKey};
+use ringfort_runtime::caller::{Caller, random_secret};
+use ringfort_runtime::error::NodeError;
+
+pub mod claim;
+pub mod guard;
+pub mod link;
+
+/// A browser that has just signed in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Session {
+    /// For its cookie; kept nowhere.
+    pub secret: Redacted<String>,
+    pub user: String,
+    /// Wall milliseconds after which it is refused.
+    pub expires_ms: u64,
+}
+
+/// Why somebody is not let in. No variant tells whether an account exists.
+#[derive(Debug, thiserror::Error)]
+pub enum SignInError {
+    /// Name, password or both.
+    #[error("the name or the password is not right; you are not signed in")]
+    Wrong,
+    /// The password that a user who is signed in has now.
+    #[error("the current password is not right; nothing was changed")]
+    WrongCurrent,
+    /// A claim code or a one-time link.
+    #[error("this code is not right, was used already or has ended; nothing was changed; ask for a new one")]
+    WrongCode,
+    #[error("too many attempts; nothing was checked; try again in {retry_after_s} s")]
+    TooMany {
+        /// Seconds until the next attempt is taken.
+        retry_after_s: u32,
+    },
+    /// The node refuses.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
+
+impl Access {
+    /// Signs a user in with a password. Every sign-in is a new session.
+    ///
+    /// # Errors
+    /// [`SignInError`].
+    pub async fn sign_in(
+        &self,
+        name: &str,
+        password: Redacted<String>,
+        from: Option<IpAddr>,
+    ) -> Result<Session, SignInError> {
+        let proved = self.check_password(name, password, from).await?;
+        self.begin_session(name, from, "signs in with a password", Some(proved)).await
+    }
+
+    /// Makes the first user of all, an admin, with the claim code of this run, and signs it in. Of several who try at
+    /// once one succeeds.
+    ///
+    /// # Errors
+    /// [`SignInError`].
+    pub async fn claim(
+        &self,
+        code: &str,
+        name: &str,
+        password: Redacted<String>,
+        from: Option<IpAddr>,
+    ) -> Result<Session, SignInError> {
+        let attempt = self.attempt(claim::THROTTLED_AS, from)?;
+        if !self.fits_claim(code) {
+            self.note_failure(claim::THROTTLED_AS, from).await;
+            return Err(SignInError::WrongCode);
+        }
+        self.guard.lock().succeeded(&attempt);
+        let user = self.new_user(name, password, vec![Scope::Admin]).await?;
+        let caller = signing_in(name, from);
+        self.control.order(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
+        self.close_claim();
+        self.begin_session(name, from, "signs in after the claim", None).await
+    }
+
+    /// Signs a user in with a one-time link, which is used up by it.
+    ///
+    /// # Errors
+    /// [`SignInError`].
+    pub async fn use_link(&self, code: &str, from: Option<IpAddr>) -> Result<Session, SignInError> {
+        let attempt = self.attempt(link::THROTTLED_AS, from)?;
+        let taken = self.take_link(code).await.inspect_err(|_| self.guard.lock().not_carried_out(&attempt))?;
+        let Some(link) = taken else {
+            self.note_failure(link::THROTTLED_AS, from).await;
+            return Err(SignInError::WrongCode);
+        };
+        self.guard.lock().succeeded(&attempt);
+        self.begin_session(&link.user, from, "signs in with a one-time link", Some(link.password_hash)).await
+    }
+
+    /// Gives a signed-in user a new password, if it knows the current one; a wrong one counts as a failed sign-in. All
+    /// its sessions and sign-in links end; one session begins.
+    ///
+    /// # Errors
+    /// [`SignInError`]; [`NodeError::Unsuitable`] for whoever has no password to change.
+    pub async fn change_own_password(
+        &self,
+        caller: &Caller,
+        current: Redacted<String>,
+        new: Redacted<String>,
+    ) -> Result<Session, SignInError> {
+        if caller.via != Via::Session {
+            let reason = "only who is signed in has a password to change; nothing was changed";
+            return Err(NodeError::Unsuitable(reason.to_owned()).into());
+        }
+        if !self.has_password(&caller.name) {
+            let reason = "you sign in with one-time links and have no password; an admin can give you one; nothing was \
+                          changed";
+            return Err(NodeError::Unsuitable(reason.to_owned()).into());
+        }
+        let wrong = |error| if matches!(error, SignInError::Wrong) { SignInError::WrongCurrent } else { error };
+        let proved_hash = self.check_password(&caller.name, current, caller.from).await.map_err(wrong)?;
+        let password_hash = self.hash_new(&caller.name, new).await?;
+        let (begun, key, session) = new_session(&caller.name)?;
+        let command = Command::ChangePassword { key, session, proved_hash, password_hash };
+        match self.control.order(caller, command).await {
+            // An admin removed the user, or gave it another password, while this one was checked.
+            Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
+            ordered => ordered?,
+        };
+        self.end_revoked(caller).await;
+        Ok(begun)
+    }
+
+    /// Ends the caller's session; for anyone else there is nothing to end.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
+        if let Some(key) = caller.session {
+            self.control.order(caller, Command::RemoveSession { key }).await?;
+        }
+        Ok(())
+    }
+
+    /// Who a session belongs to, with what its user may do now.
+    ///
+    /// # Errors
+    /// [`BadToken`].
+    pub fn caller_of_session(&self, secret: &str, from: Option<IpAddr>) -> Result<Caller, BadToken> {
+        let key = checksum::sha256(&[secret.as_bytes()]);
+        let state = self.control.state();
+        let session = state.sessions.get(&key).ok_or(BadToken::Unknown)?;
+        if time::wall_ms() >= session.expires_ms {
+            return Err(BadToken::Expired);
+        }
+        let user = state.users.get(&session.user).ok_or(BadToken::Unknown)?;
+        Ok(Caller {
+            name: session.user.as_str().into(),
+            scopes: user.scopes.as_slice().into(),
+            via: Via::Session,
+            session: Some(key),
+            ..Caller::anonymous(from)
+        })
+    }
+
+    /// Whether a caller who came in earlier would still be let in now, for what goes on for long.
+    #[must_use]
+    pub fn is_still_allowed(&self, caller: &Caller, need: Need) -> bool {
+        let Some(credential) = caller.credential() else { return caller.may(need) };
+        let state = self.control.state();
+        // Streams are not filtered by a token's limits.
+        !caller.is_limited()
+            && self.control.check_membership().is_ok()
+            && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
+    }
+
+    /// The hash that this is the password of, if it is the user's; a wrong one, and an unknown user's, counts.
+    async fn check_password(
+        &self,
+        name: &str,
+        password: Redacted<String>,
+        from: Option<IpAddr>,
+    ) -> Result<String, SignInError> {
+        self.control.check_membership()?;
+        let attempt = self.attempt(name, from)?;
+        // Longer ones are nobody's; they take the time of a wrong one without being worked on.
+        let possible = name.len() <= NAME_BYTES_MAX && password.reveal().len() <= PASSWORD_BYTES_MAX;
+        let (name, password) = if possible { (name, password) } else { ("", Redacted::new(String::new())) };
+        let hash = self.control.state().users.get(name).map(|user| user.password_hash.clone());
+        match self.hasher.verify(password, hash.clone()).await {
+            Ok(true) => {
+                self.guard.lock().succeeded(&attempt);
+                Ok(hash.unwrap_or_default())
+            }
+            Ok(false) => {
+                self.note_failure(name, from).await;
+                Err(SignInError::Wrong)
+            }
+            Err(error) => {
+                self.guard.lock().not_carried_out(&attempt);
+                Err(error.into())
+            }
+        }
+    }
+
+    /// A session for somebody who is let in; with the hash of the password that was `proved` only where that is still
+    /// the user's, for proving it takes its time.
+    async fn begin_session(
+        &self,
+        user: &str,
+        from: Option<IpAddr>,
+        what: &str,
+        proved: Option<String>,
+    ) -> Result<Session, SignInError> {
+        let (begun, key, session) = new_session(user)?;
+        let command = match proved {
+            Some(password_hash) => Command::SignIn { key, session, password_hash },
+            None => Command::AddSession { key, session },
+        };
+        match self.control.order_in_words(&signing_in(user, from), what.to_owned(), command).await {
+            // Removed, or given another password, while this one was checked.
+            Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
+            ordered => ordered?,
+        };
+        Ok(begun)
+    }
+}
+
+/// A session as its browser has it, the hash of its secret, and as it is kept.
+fn new_session(user: &str) -> Result<(Session, SessionKey, control::Session), NodeError> {
+    let secret = codec::base64url(&random_secret()?);
+    let made_ms = time::wall_ms();
+    let expires_ms = made_ms.saturating_add(time::millis(SESSION_TTL));
+    let key = checksum::sha256(&[secret.as_bytes()]);
+    let kept = control::Session { user: user.to_owned(), made_ms, expires_ms };
+    Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires_ms }, key, kept))
+}
+
+/// Somebody on their way in, for the audit.
+fn signing_in(user: &str, from: Option<IpAddr>) -> Caller {
+    Caller { name: user.into(), via: Via::Session, ..Caller::anonymous(from) }
+}

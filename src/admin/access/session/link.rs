@@ -1,0 +1,105 @@
+//! One-time sign-in links: an admin asks for one in a user's name, and whoever opens it first is signed in as that user.
+//! Kept in memory only, as hashes; a restart ends them all.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::access::Access;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, time};
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::control::{Command, Refused, State};
+use ringfort_runtime::caller::{Caller, random_secret};
+use ringfort_runtime::error::NodeError;
+
+/// One-time sign-in links that wait to be used; each is asked for by an admin.
+const SIGN_IN_LINKS_MAX: usize = 64;
+
+/// What wrong codes count under, which can be no user's name.
+pub(super) const THROTTLED_AS: &str = "<link>";
+
+pub(super) struct Link {
+    pub user: String,
+    /// The user's password hash when the link was made.
+    pub password_hash: String,
+    /// Tells the user from a later one with the same name.
+    user_made_ms: u64,
+    maker: Maker,
+    made_ms: u64,
+    until: Instant,
+}
+
+impl Link {
+    /// Decided by the control state, because any node can change the user or the maker.
+    fn is_valid(&self, state: &State) -> bool {
+        let user = state.users.get(&self.user);
+        self.until > time::mono()
+            && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
+            && self.maker.still_backs(state, self.made_ms, time::wall_ms())
+    }
+}
+
+/// Links that wait to be used, by the hash of their code.
+#[derive(Default)]
+pub struct Links(BTreeMap<[u8; 32], Link>);
+
+/// A link that has just been made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignInLink {
+    /// Its secret part; kept nowhere.
+    pub code: Redacted<String>,
+    /// Wall milliseconds after which it is refused.
+    pub expires_ms: u64,
+}
+
+impl Access {
+    /// Makes a one-time link that signs in as a user.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`], or [`Refused::Full`] where too many wait to be used.
+    pub async fn make_link(&self, caller: &Caller, user: &str, ttl: Duration) -> Result<SignInLink, NodeError> {
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        let known = state.users.get(user).ok_or_else(|| NodeError::NotFound { what: "user", name: user.to_owned() })?;
+        let link = Link {
+            user: user.to_owned(),
+            password_hash: known.password_hash.clone(),
+            user_made_ms: known.made_ms,
+            maker: caller.as_maker(&state)?,
+            made_ms: time::wall_ms(),
+            until: time::mono() + ttl,
+        };
+        let code = codec::base64url(&random_secret()?);
+        self.drop_invalid_links();
+        {
+            let mut links = self.links.lock();
+            if links.0.len() >= SIGN_IN_LINKS_MAX {
+                let full = Refused::Full { what: "sign-in links waiting to be used", max: SIGN_IN_LINKS_MAX };
+                return Err(NodeError::Control(full));
+            }
+            links.0.insert(checksum::sha256(&[code.as_bytes()]), link);
+        }
+        let what = format!("makes a one-time sign-in link for user `{user}`");
+        self.control.order_in_words(caller, what, Command::NoteAccess).await?;
+        let expires_ms = time::wall_ms().saturating_add(time::millis(ttl));
+        Ok(SignInLink { code: Redacted::new(code), expires_ms })
+    }
+
+    pub(crate) fn drop_invalid_links(&self) {
+        let mut links = self.links.lock();
+        let state = self.control.state();
+        links.0.retain(|_, link| link.is_valid(&state));
+    }
+
+    /// Uses up a link, and returns it if it is still valid.
+    pub(super) async fn take_link(&self, code: &str) -> Result<Option<Link>, NodeError> {
+        let hash = checksum::sha256(&[code.as_bytes()]);
+        if !self.links.lock().0.contains_key(&hash) {
+            return Ok(None);
+        }
+        // Another node may have removed the user or the maker a moment ago.
+        self.control.group.catch_up().await?;
+        let link = self.links.lock().0.remove(&hash);
+        Ok(link.filter(|link| link.is_valid(&self.control.state())))
+    }
+}

@@ -1,0 +1,138 @@
+//! Users: people who sign in to the console.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::access::Access;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_cluster::invites::Invites;
+use ringfort_proto::access::password;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+/// A user as shown in lists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UserView {
+    pub name: String,
+    pub scopes: Vec<Scope>,
+    pub made: String,
+    /// Whether a password opens; without one only one-time links do.
+    pub password: bool,
+    pub sessions: usize,
+}
+
+impl Access {
+    /// Adds a user or gives one a new password and scopes, which ends its sessions. Returns whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put_user(
+        &self,
+        caller: &Caller,
+        name: &str,
+        password: Redacted<String>,
+        scopes: Vec<Scope>,
+    ) -> Result<bool, NodeError> {
+        let user = self.new_user(name, password, scopes).await?;
+        let applied = self.control.order(caller, Command::PutUser { name: name.to_owned(), user }).await?;
+        self.end_revoked(caller).await;
+        self.close_claim();
+        Ok(applied == Applied::Made)
+    }
+
+    /// Gives a user another password; what it may do stays, its sessions and sign-in links end.
+    ///
+    /// # Errors
+    /// [`NodeError`]; that of a missing user also where it was removed meanwhile.
+    pub async fn set_password(&self, caller: &Caller, name: &str, password: Redacted<String>) -> Result<(), NodeError> {
+        // Said before anything about the password; decided when the command is applied.
+        if !self.control.state().users.contains_key(name) {
+            return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
+        }
+        let password_hash = self.hash_new(name, password).await?;
+        self.control.order(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
+        self.end_revoked(caller).await;
+        Ok(())
+    }
+
+    /// Changes what a user may do; its sessions go on. A user that is not there is added without a password: it signs
+    /// in with one-time links. Returns whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn set_scopes(&self, caller: &Caller, name: &str, scopes: Vec<Scope>) -> Result<bool, NodeError> {
+        let command = if self.control.state().users.contains_key(name) {
+            Command::SetScopes { name: name.to_owned(), scopes }
+        } else {
+            let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: time::wall_ms() };
+            Command::PutUser { name: name.to_owned(), user }
+        };
+        let applied = self.control.order(caller, command).await?;
+        self.end_revoked(caller).await;
+        self.close_claim();
+        Ok(applied == Applied::Made)
+    }
+
+    /// Removes a user with all its sessions and sign-in links.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`] and others.
+    pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+        self.control.order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
+        self.end_revoked(caller).await;
+        Ok(())
+    }
+
+    /// Discards the links and invites that a change of a user has made invalid.
+    pub(super) async fn end_revoked(&self, caller: &Caller) {
+        self.drop_invalid_links();
+        Invites::new(&self.control.group).remove_revoked(caller).await;
+    }
+
+    /// All users by name.
+    #[must_use]
+    pub fn users(&self) -> Vec<UserView> {
+        let state = self.control.state();
+        let now_ms = time::wall_ms();
+        let mut sessions = BTreeMap::<&str, usize>::new();
+        for session in state.sessions.values().filter(|session| session.expires_ms > now_ms) {
+            *sessions.entry(&session.user).or_default() += 1;
+        }
+        let view = |(name, user): (&String, &User)| UserView {
+            name: name.clone(),
+            scopes: user.scopes.clone(),
+            made: time::rfc3339(user.made_ms),
+            password: user.password_hash != NO_PASSWORD,
+            sessions: sessions.get(name.as_str()).copied().unwrap_or_default(),
+        };
+        state.users.iter().map(view).collect()
+    }
+
+    /// Whether a password signs this user in; without one only one-time links do.
+    #[must_use]
+    pub fn has_password(&self, name: &str) -> bool {
+        self.control.state().users.get(name).is_some_and(|user| user.password_hash != NO_PASSWORD)
+    }
+
+    /// A user with a password that is good enough.
+    pub(crate) async fn new_user(
+        &self,
+        name: &str,
+        password: Redacted<String>,
+        scopes: Vec<Scope>,
+    ) -> Result<User, NodeError> {
+        let password_hash = self.hash_new(name, password).await?;
+        Ok(User { password_hash, scopes, made_ms: time::wall_ms() })
+    }
+
+    /// The hash of a password that is good enough.
+    pub(crate) async fn hash_new(&self, name: &str, password: Redacted<String>) -> Result<String, NodeError> {
+        password::check(name, password.reveal())
+            .map_err(|reason| NodeError::OutOfRange { field: "password", reason })?;
+        self.hasher.hash(password).await
+    }
+}

@@ -1,0 +1,4 @@
+//! Administration: who may do what, and which release runs.
+
+pub mod access;
+pub mod update;

@@ -1,0 +1,294 @@
+//! The update service accepts release files and the orders of operators. [`keeper`] does this machine's part of a
+//! rollout. `proto::control::update` holds the state that the cluster agreed on.
+
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tokio::sync::{Mutex, watch};
+
+use crate::update::view::UpdateView;
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::{release, time};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::update::preview::Preview;
+use ringfort_proto::control::update::{Progress, ReleaseFile, UpdateCommand};
+use ringfort_proto::control::{Command, Refused};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::clock::WallClock;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::{DataDisk, Pieces};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, release_keys};
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::{data_dir, slots};
+
+mod archive;
+pub mod keeper;
+pub mod view;
+
+const RECEIVING: &str = "receiving a release";
+
+/// What an operator orders of an update that is there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Order {
+    Pause,
+    Resume,
+    RollBack,
+    Finish,
+    /// Drops a release that waits.
+    Cancel,
+    /// Raises the format level now, instead of at the first use of a new feature.
+    Raise,
+}
+
+impl Order {
+    /// The order of this name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [
+            ("pause", Self::Pause),
+            ("resume", Self::Resume),
+            ("rollback", Self::RollBack),
+            ("finish", Self::Finish),
+            ("cancel", Self::Cancel),
+            ("raise", Self::Raise),
+        ]
+        .into_iter()
+        .find_map(|(known, order)| (known == name).then_some(order))
+    }
+}
+
+fn io_error(source: io::Error) -> NodeError {
+    NodeError::Io { doing: RECEIVING, source }
+}
+
+/// Receives releases, and does this machine's part of an update.
+pub struct Updates {
+    clock: Arc<WallClock>,
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    stopping: Stopping,
+    telemetry: Arc<Telemetry>,
+    /// One release comes in at a time.
+    receiving: Mutex<()>,
+    /// True once this worker is to give way to the next one.
+    pub switches: watch::Sender<bool>,
+}
+
+impl Updates {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            clock: runtime.clock.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+            telemetry: runtime.telemetry.clone(),
+            receiving: Mutex::default(),
+            switches: watch::Sender::default(),
+        }
+    }
+
+    /// Takes a signed release in, and offers it to all machines; they begin at once unless it `waits`.
+    ///
+    /// # Errors
+    /// What is wrong with it, or why it cannot be now.
+    pub async fn offer_release(&self, caller: &Caller, pieces: Pieces, waits: bool) -> Result<UpdateView, NodeError> {
+        let _alone = self.receiving.lock().await;
+        self.receive(pieces).await?;
+        self.offer_received(caller, waits).await
+    }
+
+    /// Takes the newest release from the vendor's list; none where this machine runs it.
+    ///
+    /// # Errors
+    /// As [`Self::offer_release`], and where the vendor is not reached.
+    pub async fn fetch_release(
+        &self,
+        caller: &Caller,
+        channel: Channel,
+        waits: bool,
+    ) -> Result<Option<UpdateView>, NodeError> {
+        let missing =
+            || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
+        let (vendor, data) = (self.configuration.now().vendor.clone().ok_or_else(missing)?, self.disk.dir().to_owned());
+        // Into a file of its own, so that a slow vendor does not hold up a release that somebody uploads.
+        let fetched = worker::block(RECEIVING, move || {
+            let mut file = data_dir::unnamed(&data).map_err(io_error)?;
+            Ok(vendor.fetch(release::own(), channel, &mut file).map_err(NodeError::Unsuitable)?.map(|_release| file))
+        });
+        let Some(mut file) = fetched.await? else { return Ok(None) };
+        let _alone = self.receiving.lock().await;
+        let upload = self.incoming().await?.join("upload");
+        let copy =
+            move || file.rewind().and_then(|()| io::copy(&mut file, &mut File::create(upload)?)).map_err(io_error);
+        worker::block(RECEIVING, copy).await?;
+        self.offer_received(caller, waits).await.map(Some)
+    }
+
+    /// Orders something of the update that is there.
+    ///
+    /// # Errors
+    /// Where it does not fit.
+    pub async fn order(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
+        let control = &self.control;
+        control.group.catch_up().await?;
+        let command = match (order, control.state().waiting_release()) {
+            (Order::Raise, _) => {
+                control.require_level(caller, Level::of(release::own())).await?;
+                return Ok(self.view());
+            }
+            (Order::Resume, Some((preview, ..))) => {
+                begin(control, caller, preview).await?;
+                return Ok(self.view());
+            }
+            // In release 0.2.0 only `rollback` cancels.
+            (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
+                control.order_in_words(caller, preview.cancelled_in_words(), Command::Note).await?;
+                return Ok(self.view());
+            }
+            (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),
+            (Order::Pause, Some(_)) => return Ok(self.view()),
+            (Order::Pause, None) => UpdateCommand::Pause,
+            (Order::Resume, None) => UpdateCommand::Resume,
+            (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: time::wall_ms() },
+            (Order::Finish, _) => UpdateCommand::Finish,
+        };
+        control.order(caller, Command::Update(command)).await?;
+        Ok(self.view())
+    }
+
+    /// Returns when this machine makes room for another release.
+    pub async fn switches_release(&self) {
+        let mut switches = self.switches.subscribe();
+        let _nobody_left = switches.wait_for(|switches| *switches).await;
+    }
+
+    /// An empty place for a release that comes.
+    async fn incoming(&self) -> Result<PathBuf, NodeError> {
+        let incoming = slots::directory(self.disk.dir(), "incoming");
+        worker::block(RECEIVING, move || {
+            match fs::remove_dir_all(&incoming) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(error)),
+                _ => {}
+            }
+            fs::create_dir(&incoming).map(|()| incoming).map_err(io_error)
+        })
+        .await
+    }
+
+    async fn receive(&self, mut pieces: Pieces) -> Result<(), NodeError> {
+        let incoming = self.incoming().await?;
+        let path = incoming.join("upload");
+        let mut file = worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
+        let mut bytes = 0;
+        while let Some(piece) = pieces.recv().await {
+            let piece = piece.map_err(io_error)?;
+            bytes += piece.len() as u64;
+            if bytes > RELEASE_FILE_BYTES_MAX {
+                let max = RELEASE_FILE_BYTES_MAX >> 20;
+                return Err(NodeError::Unsuitable(format!("a release has {max} MiB at most; nothing was changed")));
+            }
+            file = worker::block(RECEIVING, move || file.write_all(&piece).map(|()| file).map_err(io_error)).await?;
+        }
+        Ok(())
+    }
+
+    async fn offer_received(&self, caller: &Caller, waits: bool) -> Result<UpdateView, NodeError> {
+        let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
+        let strip = move || archive::strip_outer_gzip(&upload).and_then(|()| about(&upload)).map_err(io_error);
+        let file = worker::block(RECEIVING, strip).await?;
+        let release =
+            self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
+        let (control, preview) = (&self.control, Preview { release, file });
+        if !waits {
+            begin(control, caller, preview).await?;
+        } else if control
+            .state()
+            .check_offer(&preview.release, file, Level::NEWEST)
+            .map_err(NodeError::Control)?
+            .is_some()
+        {
+            control.order_in_words(caller, preview.in_words(), Command::Note).await?;
+        }
+        Ok(self.view())
+    }
+
+    /// Checks what came in, and puts it in its place. The inner error is for people.
+    async fn unpack(&self) -> Result<Result<String, String>, NodeError> {
+        let (data, keys) = (self.disk.dir().to_owned(), self.configuration.now().update_keys.clone());
+        worker::block("unpacking a release", move || {
+            let incoming = slots::directory(&data, "incoming");
+            let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &release_keys::trusted(&keys));
+            let Ok(release) = &unpacked else {
+                fs::remove_dir_all(&incoming).map_err(io_error)?;
+                return Ok(unpacked);
+            };
+            let place = slots::directory(&data, release);
+            if release == release::own() && place.exists() {
+                // It runs from there.
+                fs::remove_dir_all(&incoming).map_err(io_error)?;
+                return Ok(unpacked);
+            }
+            let _none = fs::remove_dir_all(&place);
+            fs::rename(&incoming, &place)
+                .and_then(|()| File::open(data.join("slots"))?.sync_all())
+                .map_err(io_error)?;
+            Ok(unpacked)
+        })
+        .await
+    }
+
+    fn finding(&self, me: Subject) -> Option<Finding> {
+        let state = self.control.state();
+        let rollout = state.update.rollout.as_ref()?;
+        let Some(Progress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node) else { return None };
+        let release = &rollout.release;
+        let own = release::own();
+        let cause =
+            format!("The update to {release} has stopped here: {reason}. The machine runs {own}. Stored data is safe.");
+        let to_do = "Tell your vendor. `ringfort update resume` tries again, `ringfort update rollback` brings the old release \
+                     back on all machines.";
+        Some(Finding::new(Code::UpdateFailed, me, cause, to_do))
+    }
+}
+
+impl Subsystem for Updates {
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.finding(me).into_iter().collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("update", async { json!(self.view()) }))
+    }
+}
+
+async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Preview) -> Result<(), NodeError> {
+    let is_taken_at = |level| control.state().check_offer(&release, file, level).is_ok();
+    if !is_taken_at(Level::BASE) && is_taken_at(Level::ONE) {
+        control.require_level(caller, Level::ONE).await?;
+    }
+    let offer = UpdateCommand::Offer { release, file, at_ms: time::wall_ms(), waits: false };
+    control.order(caller, Command::Update(offer)).await.map(drop)
+}
+
+fn about(path: &Path) -> io::Result<ReleaseFile> {
+    let (mut file, mut hash) = (File::open(path)?, Sha256::new());
+    let bytes = io::copy(&mut file, &mut hash)?;
+    Ok(ReleaseFile { bytes, sha256: hash.finalize().into() })
+}

@@ -1,0 +1,113 @@
+//! A release as a file: `ringfort-RELEASE-TARGET.tar.gz` with `ringfort-RELEASE-TARGET/ringfort` in it, signed by zipsign. The
+//! signature covers the name, so that no file passes for another release. How the file is called on its way does not matter.
+
+use std::fs::{File, Permissions};
+use std::io::{Read, Seek};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{fs, io};
+
+use flate2::read::{GzDecoder, MultiGzDecoder};
+use self_update::{Extract, VerifyingKey, verify_signature};
+
+use ringfort_base::compressed::{GZIP_MAGIC, LAYERS_MAX};
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::{compressed, release};
+use ringfort_runtime::program::TARGET;
+
+/// Bytes of a name in the head of a tar entry, which begins with it.
+const NAME_BYTES: usize = 100;
+/// Unpacked; a program of ours has a tenth of that.
+const UNPACKED_BYTES_MAX: u64 = 1 << 30;
+const IS_NONE: &str = "this file is no release of Ringfort";
+
+/// Removes the gzip that was put around a release on its way. The innermost layer stays, because it carries the signature.
+///
+/// # Errors
+/// Of the disk. [`unpack`] reports what is wrong with the file.
+pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
+    let inner = upload.with_extension("inner");
+    for _ in 1..LAYERS_MAX {
+        let content = || File::open(upload).map(|file| MultiGzDecoder::new(file).take(RELEASE_FILE_BYTES_MAX));
+        if !compressed::head(content()?).is_ok_and(|head| head.starts_with(GZIP_MAGIC)) {
+            break;
+        }
+        match io::copy(&mut content()?, &mut File::create(&inner)?) {
+            Err(error) if error.raw_os_error().is_some() => return Err(error),
+            Ok(_) | Err(_) => fs::rename(&inner, upload)?,
+        }
+    }
+    Ok(())
+}
+
+/// Checks the file `upload` in `directory`, gives it its name, and puts its program beside it. Returns the release.
+///
+/// # Errors
+/// What is wrong with it, for people.
+pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
+    if keys.is_empty() {
+        // Without one the library checks nothing.
+        return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
+    }
+    let name = name_in(upload)?;
+    let release = release_of(&name)?;
+    let failed = |error: io::Error| format!("the release could not be unpacked: {error}");
+    let path = directory.join(format!("{name}.tar.gz"));
+    fs::rename(upload, &path).map_err(failed)?;
+    verify_signature(&path, keys).map_err(|error| {
+        let is_signed = error.to_string().contains("no matching key");
+        let why = if is_signed { "its signature is of no key that this machine trusts" } else { "it is not signed, or it was unpacked and packed again, which removes the signature; use the vendor's own file" };
+        format!("release {release} is not taken: {why}")
+    })?;
+    let extracted = Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
+    extracted.map_err(|error| format!("the release could not be unpacked: {error}"))?;
+    let program = directory.join("ringfort");
+    fs::rename(directory.join(&name).join("ringfort"), &program).map_err(failed)?;
+    fs::remove_dir(directory.join(&name)).map_err(failed)?;
+    fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(failed)?;
+    for path in [&path, &program, &directory.to_owned()] {
+        File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
+    }
+    Ok(release)
+}
+
+/// What the release calls itself: the directory that its first entry is in. Reads all of it, to see that it is whole.
+fn name_in(path: &Path) -> Result<String, String> {
+    let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
+    let mut file = File::open(path).map_err(unreadable)?;
+    let head = compressed::head(&file).map_err(unreadable)?;
+    if !head.starts_with(GZIP_MAGIC) {
+        return Err(if compressed::is_tar(&head) {
+            "this file was unpacked on its way, which took its signature: some browsers do that; download it again with \"Save \
+             link as\", or with another browser"
+                .to_owned()
+        } else {
+            compressed::advice(&head).map_or_else(|| IS_NONE.to_owned(), |advice| format!("{IS_NONE}: {advice}"))
+        });
+    }
+    file.rewind().map_err(unreadable)?;
+    let mut unpacked = GzDecoder::new(file);
+    let damaged = |error: io::Error| {
+        let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
+        let what = if is_cut { "this file is not whole: its end is missing" } else { "this file is damaged" };
+        format!("{what}; download or copy it again")
+    };
+    let mut head = [0; NAME_BYTES];
+    unpacked.read_exact(&mut head).map_err(damaged)?;
+    let rest = io::copy(&mut (&mut unpacked).take(UNPACKED_BYTES_MAX), &mut io::sink()).map_err(damaged)?;
+    let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
+    let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
+    let is_ours = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_ours && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(IS_NONE.to_owned()) }
+}
+
+fn release_of(name: &str) -> Result<String, String> {
+    let rest = name.trim_start_matches("ringfort-");
+    let Some(release) = rest.strip_suffix(TARGET).and_then(|rest| rest.strip_suffix('-')) else {
+        return Err(format!("{name} is for another kind of machine; here the name ends in {TARGET}"));
+    };
+    if release::is_one(release) { Ok(release.to_owned()) } else { Err(IS_NONE.to_owned()) }
+}
+
+#[cfg(test)]
+mod tests;

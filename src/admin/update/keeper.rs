@@ -1,0 +1,382 @@
+//! What a machine does for an update: gets the release from another machine, has it look at this machine's files, restarts with
+//! it when its turn has come, and tells how that went. What comes next is decided by `proto::control::update`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::process;
+
+use crate::update::{Updates, about, io_error};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::{release, time};
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
+use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::procfs;
+use ringfort_runtime::program::WORKER_OF;
+use ringfort_runtime::telemetry::Operation;
+use ringfort_runtime::worker;
+use ringfort_store::slots;
+use ringfort_store::slots::{Slots, Trial};
+
+/// Bytes of a release that one machine gives another at a time.
+const RELEASE_PIECE_BYTES: u64 = 1024 * 1024;
+/// The way back goes on without a machine that is missing for so long.
+const DOWN_AFTER: Duration = Duration::from_secs(15);
+/// The same for one that may be restarting for the rollout: as long as its start may take.
+const RESTART_MAX: Duration = Duration::from_secs(180);
+/// How long the way back stays open where nobody finishes an update.
+const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Has a program look at the files and the configuration of a machine that runs, instead of starting.
+pub const REHEARSAL: &str = "RINGFORT_REHEARSAL";
+/// The release of the program that was installed, where another one runs.
+pub const INSTALLED: &str = "RINGFORT_INSTALLED";
+
+const TICK: Duration = Duration::from_secs(1);
+/// Where nothing is to be done: only the time of the way back runs out.
+const REST: Duration = Duration::from_secs(3600);
+/// For reading a configuration and the control journal.
+const REHEARSAL_PATIENCE: Duration = Duration::from_secs(60);
+/// Letters of what a program said that ended.
+const REASON_BYTES_MAX: usize = 500;
+
+fn installed() -> String {
+    std::env::var(INSTALLED).unwrap_or_else(|_none| release::own().to_owned())
+}
+
+/// How old an update is at least. Closing the way back is final, so a jump of the clock does not count. If a wrong clock dated the
+/// update, the uptime stands in: the update restarted this process.
+fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration {
+    if dates::is_too_early(begun_ms) || dates::is_future(begun_ms, now_ms) {
+        return uptime;
+    }
+    Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
+}
+
+/// Since when this machine has missed each of the others.
+#[derive(Default)]
+struct Missing(BTreeMap<NodeId, Instant>);
+
+impl Missing {
+    /// Notes who is missing now, and returns those that are down.
+    fn down(&mut self, missing: &BTreeSet<NodeId>, rollout: &Rollout) -> BTreeSet<NodeId> {
+        self.0.retain(|node, _| missing.contains(node));
+        let is_down = |node: &NodeId| {
+            let may_restart = matches!(rollout.machines.get(node), Some(Progress::Ready | Progress::Away));
+            self.0.entry(*node).or_insert_with(time::mono).elapsed()
+                >= if may_restart { RESTART_MAX } else { DOWN_AFTER }
+        };
+        missing.iter().copied().filter(is_down).collect()
+    }
+}
+
+/// The release that this machine could start in place of its own.
+fn previous_here(rollout: &Rollout, data: &Path) -> Option<String> {
+    let is_in_a_slot = |name: &str| release::is_newer(name, &installed()) && slots::program(data, name).exists();
+    rollout.previous(release::own()).filter(|name| *name == installed() || is_in_a_slot(name)).map(str::to_owned)
+}
+
+impl Updates {
+    /// Does this machine's part of updates until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (data, began_ms, mut moved) = (self.disk.dir().to_owned(), time::wall_ms(), self.control.moved());
+        let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
+        let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
+        let mut missing = Missing::default();
+        while !self.stopping.has_begun() {
+            let pause = match self.go_on_updating(away_ms, &mut missing).await {
+                Ok(pause) => pause,
+                Err(error) => {
+                    tracing::warn!(%error, "the update does not go on yet");
+                    TICK
+                }
+            };
+            if pause > TICK {
+                // Nobody looks during a rest.
+                missing = Missing::default();
+            }
+            tokio::select! {
+                () = self.stopping.begun() => {}
+                () = tokio::time::sleep(pause) => {}
+                _moved = moved.changed(), if pause > TICK => {}
+            }
+        }
+    }
+
+    async fn go_on_updating(&self, away_ms: u64, missing: &mut Missing) -> Result<Duration, NodeError> {
+        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let Some(rollout) = &state.update.rollout else { return Ok(REST) };
+        let data = self.disk.dir().to_owned();
+        let wanted = rollout.clone();
+        let look = move || {
+            let is_there = slots::program(&data, &wanted.release).exists();
+            Ok::<_, NodeError>((Slots::read(&data), is_there, previous_here(&wanted, &data)))
+        };
+        let (slots, is_there, previous) = worker::block("reading which release runs", look).await?;
+        let has_previous = previous.is_some();
+        // The launcher writes the same file at the end of a probation.
+        if slots.previous != previous && slots.trial.is_none() {
+            self.decide(|slots| slots.previous = previous).await?;
+        }
+        let reached = self.cluster.reached();
+        let members = state.members.keys().copied().filter(|node| state.member(*node).is_some());
+        let away: BTreeSet<_> = members.filter(|node| !reached.contains(node)).collect();
+        let down = missing.down(&away, rollout);
+        let refused = slots.refused.as_ref().filter(|refused| refused.release == rollout.release);
+        let local = Local {
+            running: release::own(),
+            on_probation: slots.trial.is_some(),
+            has_release: is_there || rollout.release == installed(),
+            refused: refused.map(|refused| refused.reason.as_str()),
+            is_well: self.cluster.is_serving() && self.cluster.has_met() && self.cluster.misses().is_empty(),
+            others_are_well: away.is_empty() && is_synced(&state),
+            down: &down,
+            nobody_restarts: away == down,
+            has_previous,
+        };
+        self.act(rollout.next_action(me, &state.members, local), rollout, away_ms).await
+    }
+
+    /// Returns how long to wait before the next look.
+    async fn act(&self, action: Action, rollout: &Rollout, away_ms: u64) -> Result<Duration, NodeError> {
+        let (state, me) = (self.control.state(), self.cluster.who.node);
+        match action {
+            Action::Wait if rollout.is_complete(&state.members) => {
+                self.tidy_releases().await;
+                self.finish_in_time(rollout).await?;
+                return Ok(REST);
+            }
+            Action::Wait => return Ok(TICK),
+            Action::Fetch if !self.get_ready(rollout).await? => return Ok(TICK),
+            Action::Fetch => {}
+            Action::Report(Progress::Ready) => {
+                self.decide(|slots| slots.refused = None).await?;
+                let progress = match self.rehearse(&rollout.release).await {
+                    Ok(()) => Progress::Ready,
+                    Err(reason) => Progress::Failed { reason },
+                };
+                self.report(rollout, progress).await?;
+            }
+            Action::Report(Progress::Updated { .. }) => {
+                // Without the 503s of `/readyz`, which the probation itself asks for.
+                let mut counts = Vec::from(self.telemetry.counts());
+                counts.remove(Operation::Other as usize);
+                let failed = counts.iter().filter_map(|counts| counts.classes.last()).sum();
+                let was_away = rollout.machines.get(&me) == Some(&Progress::Away);
+                let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
+                self.report(rollout, Progress::Updated { away_ms, failed }).await?;
+            }
+            Action::Report(progress) => self.report(rollout, progress).await?,
+            Action::Switch => {
+                let memory = procfs::memory(std::process::id(), None).resident.unwrap_or_default();
+                let trial = Trial { release: rollout.release.clone(), starts: 0, memory };
+                self.decide(|slots| {
+                    (slots.trial, slots.refused, slots.stopped_ms) = (Some(trial), None, time::wall_ms())
+                })
+                .await?;
+                tracing::info!(release = rollout.release, "this machine restarts with another release");
+                self.switches.send_replace(true);
+                self.stopping.begun().await;
+            }
+            Action::FallBack { with } => {
+                let name = state.member(with).map_or("another machine", |member| &member.name);
+                let (data, reason) =
+                    (self.disk.dir().to_owned(), format!("it followed {name}, where the release kept crashing"));
+                let fall_back = move || slots::fall_back(&data, &reason).map_err(io_error);
+                let Some(previous) = worker::block("deciding which release runs", fall_back).await? else {
+                    return Ok(TICK);
+                };
+                tracing::warn!(previous, with = name, "this machine goes back to the previous release");
+                self.switches.send_replace(true);
+                self.stopping.begun().await;
+            }
+        }
+        Ok(Duration::ZERO)
+    }
+
+    async fn decide(&self, change: impl FnOnce(&mut Slots) + Send + 'static) -> Result<(), NodeError> {
+        let data = self.disk.dir().to_owned();
+        worker::block("deciding which release runs", move || {
+            let (before, mut slots) = (Slots::read(&data), Slots::read(&data));
+            change(&mut slots);
+            if slots == before { Ok(()) } else { slots.write(&data).map_err(io_error) }
+        })
+        .await
+    }
+
+    async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
+        let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
+        let command = UpdateCommand::Report { node: self.cluster.who.node, of_ms: rollout.begun_ms, progress };
+        self.control.order(&me, Command::Update(command)).await.map(|_applied| ())
+    }
+
+    /// The way back closes by itself; the first machine sees to it.
+    async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
+        let is_over =
+            age(rollout.begun_ms, self.clock.time_to_remove(), time::wall_ms(), self.cluster.started.elapsed())
+                > ROLLBACK_OPEN;
+        let state = self.control.state();
+        let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        let is_first = there.next().is_some_and(|(node, _)| *node == self.cluster.who.node);
+        if is_over && is_first && rollout.stage != Stage::Finished {
+            let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
+            self.control.order(&me, Command::Update(UpdateCommand::Finish)).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes releases that nobody goes back to.
+    pub(super) async fn tidy_releases(&self) {
+        let (state, data) = (self.control.state(), self.disk.dir().to_owned());
+        let tidy = move || {
+            // What comes in is tidied by whoever takes it in.
+            let preview = state.waiting_release().map(|(preview, ..)| preview.release);
+            let mut kept = vec![release::own(), "incoming"];
+            kept.extend(preview.as_deref());
+            if let Some(rollout) = &state.update.rollout {
+                kept.push(&rollout.release);
+                if rollout.stage != Stage::Finished {
+                    kept.push(&rollout.before);
+                }
+            }
+            slots::keep_only(&data, &kept).map_err(io_error)
+        };
+        if let Err(error) = worker::block("removing old releases", tidy).await {
+            tracing::warn!(%error, "old releases could not be removed");
+        }
+    }
+
+    /// Gets the release from another machine; whether anything came of it. One that is no good here is reported.
+    async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
+        let Some(file) = rollout.file else {
+            let reason = format!(
+                "this machine never ran release {}; install it there with `ringfort install`, then `ringfort update resume`",
+                rollout.release
+            );
+            return self.report(rollout, Progress::Failed { reason }).await.map(|()| true);
+        };
+        let _alone = self.receiving.lock().await;
+        let others: Vec<_> = self.cluster.reached().into_iter().filter(|node| *node != self.cluster.who.node).collect();
+        for node in others {
+            if self.copy_release(node, &rollout.release, file).await? {
+                return match self.unpack().await? {
+                    Ok(_release) => Ok(true),
+                    Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
+                };
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether another machine had all of it.
+    async fn copy_release(&self, from: NodeId, release: &str, wanted: ReleaseFile) -> Result<bool, NodeError> {
+        let path = self.incoming().await?.join("upload");
+        let mut offset = 0;
+        while offset < wanted.bytes {
+            let request = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
+            let Ok(DiagnosisResponse::ReleasePiece(piece)) = self.cluster.diagnose(from, &request, ASK_WITHIN).await
+            else {
+                return Ok(false);
+            };
+            if piece.0.is_empty() {
+                return Ok(false);
+            }
+            offset += piece.0.len() as u64;
+            let path = path.clone();
+            worker::block("copying a release", move || {
+                let mut file = fs::OpenOptions::new().append(true).create(true).open(path).map_err(io_error)?;
+                file.write_all(&piece.0).map_err(io_error)
+            })
+            .await?;
+        }
+        worker::block("copying a release", move || Ok(about(&path).map_err(io_error)? == wanted)).await
+    }
+
+    /// A piece of the signed file for another machine; nothing where it is not here.
+    pub async fn release_piece(&self, release: String, offset: u64) -> DiagnosisResponse {
+        let data = self.disk.dir().to_owned();
+        // Another name may lead anywhere.
+        if !release::is_one(&release) {
+            return DiagnosisResponse::Nothing;
+        }
+        let read = move || {
+            let directory = slots::directory(&data, &release);
+            let mut files = fs::read_dir(directory).map_err(io_error)?.filter_map(Result::ok).map(|entry| entry.path());
+            let signed = files.find(|path| path.extension().is_some_and(|ending| ending == "gz"));
+            let mut file = File::open(signed.unwrap_or_else(PathBuf::new)).map_err(io_error)?;
+            file.seek(SeekFrom::Start(offset)).map_err(io_error)?;
+            let mut piece = Vec::new();
+            file.take(RELEASE_PIECE_BYTES).read_to_end(&mut piece).map_err(io_error)?;
+            Ok::<_, NodeError>(piece)
+        };
+        worker::block("reading a release", read)
+            .await
+            .map_or(DiagnosisResponse::Nothing, |piece| DiagnosisResponse::ReleasePiece(Blob(piece.into())))
+    }
+
+    /// Has the new program read the configuration and the files of this machine, before anything stops.
+    async fn rehearse(&self, release: &str) -> Result<(), String> {
+        let program = slots::program(self.disk.dir(), release);
+        if !program.exists() {
+            // The installed one, which this machine has run.
+            return Ok(());
+        }
+        let mut command = process::Command::new(program);
+        command.args(std::env::args_os().skip(1)).env(REHEARSAL, release).env_remove(WORKER_OF);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+        let ended = tokio::time::timeout(REHEARSAL_PATIENCE, command.output()).await;
+        let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
+        let ended =
+            ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&not_started(&error)))?;
+        if ended.status.success() {
+            return Ok(());
+        }
+        let said = String::from_utf8_lossy(&ended.stderr);
+        let last = said.lines().last().unwrap_or_default();
+        let last = last.get(..REASON_BYTES_MAX).unwrap_or(last);
+        Err(failed(&if last.is_empty() { ended.status.to_string() } else { last.to_owned() }))
+    }
+}
+
+fn not_started(error: &std::io::Error) -> String {
+    if error.kind() != std::io::ErrorKind::PermissionDenied {
+        return error.to_string();
+    }
+    format!(
+        "{error}; releases run from the data directory, so mount it without `noexec`, or install this release by hand with \
+         `ringfort install`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::age;
+    use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+
+    #[test]
+    fn a_wrong_clock_neither_ages_an_update_nor_keeps_it_young() {
+        const DAY: u64 = 86_400_000;
+        let (now, ahead, behind, uptime) = (21_000 * DAY, 21_365 * DAY, 19_000 * DAY, Duration::from_secs(5));
+        let mut clock = Clock::begin(Reading { boot: 1, steady_ms: 0, wall_ms: now });
+        clock.look(Reading { boot: 2, steady_ms: 0, wall_ms: ahead });
+        assert_eq!(age(now - DAY, clock.time(), ahead, uptime), Duration::from_millis(DAY));
+        let ages = [now - 8 * DAY, ahead, behind].map(|begun_ms| age(begun_ms, Time::right(now), now, uptime));
+        assert_eq!(ages, [Duration::from_millis(8 * DAY), uptime, uptime]);
+    }
+}

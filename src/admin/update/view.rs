@@ -1,0 +1,151 @@
+//! An update as people and programs see it.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::update::Updates;
+use ringfort_base::limits::PROBATION;
+use ringfort_base::{release, time};
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::update::preview::Preview;
+use ringfort_proto::control::update::{Progress, Rollout, Stage};
+use ringfort_runtime::cluster::status::is_synced;
+
+/// A restart with what comes before and after it, besides the probation.
+const RESTART_S: u64 = 5;
+
+/// Releases in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct UpdateView {
+    /// That of the machine that was asked.
+    pub release: &'static str,
+    /// What is written, every machine of this release can read.
+    pub formats: String,
+    /// The format level of the cluster.
+    pub level: u8,
+    /// The release that `rollback` can still bring back.
+    pub way_back: Option<String>,
+    /// Whether the vendor can be asked for a newer one.
+    pub asks_vendor: bool,
+    pub update: Option<RolloutView>,
+}
+
+/// The last update.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RolloutView {
+    pub release: String,
+    pub before: String,
+    pub begun: String,
+    /// It leads back to an older release.
+    pub is_rollback: bool,
+    /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
+    pub is_preview: bool,
+    /// `waiting`, `going`, `stopped`, `complete` or `finished`.
+    pub state: &'static str,
+    /// What the next machine waits for, for people.
+    pub waits_for: Option<String>,
+    /// About how long it still takes.
+    pub seconds_left: u64,
+    /// In the order in which they restart.
+    pub machines: Vec<MachineView>,
+}
+
+/// A machine in it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MachineView {
+    pub id: u64,
+    pub name: String,
+    pub release: String,
+    /// `preparing`, `ready`, `restarting`, `updated` or `failed`.
+    pub state: &'static str,
+    /// Milliseconds without an answer from it.
+    pub away_ms: Option<u64>,
+    /// Requests that it answered with an error since.
+    pub failed_requests: Option<u64>,
+    pub reason: Option<String>,
+}
+
+impl Updates {
+    /// Releases in the cluster, and how the last update stands.
+    #[must_use]
+    pub fn view(&self) -> UpdateView {
+        let state = self.control.state();
+        let last = state.update.rollout.as_ref();
+        let update = match state.waiting_release() {
+            Some((Preview { release, file }, before, begun_ms)) => {
+                let (file, stage, machines) = (Some(file), Stage::Paused, BTreeMap::new());
+                let planned =
+                    Rollout { release, before, file, file_before: None, is_back: false, begun_ms, stage, machines };
+                Some(RolloutView { is_preview: true, ..view(&planned, &state) })
+            }
+            None => last.map(|rollout| view(rollout, &state)),
+        };
+        UpdateView {
+            release: release::own(),
+            formats: state.agreed_release().to_owned(),
+            level: state.level().0,
+            way_back: last
+                .filter(|last| !last.is_back)
+                .and_then(|last| last.previous(&last.release))
+                .map(str::to_owned),
+            asks_vendor: self.configuration.now().vendor.is_some(),
+            update: update.map(|update| RolloutView { waits_for: self.waits_for(&state), ..update }),
+        }
+    }
+
+    fn waits_for(&self, state: &State) -> Option<String> {
+        let reached = self.cluster.reached();
+        let missing =
+            state.members.iter().find(|(node, member)| member.state != MemberState::Removed && !reached.contains(node));
+        let moves = (!is_synced(state)).then(|| "data that is being copied".to_owned());
+        missing.map(|(_, member)| format!("machine {}, which does not answer", member.name)).or(moves)
+    }
+}
+
+fn view(rollout: &Rollout, state: &State) -> RolloutView {
+    let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+    let machines: Vec<_> = there
+        .map(|(node, member)| {
+            let mut view = MachineView {
+                id: node.0,
+                name: member.name.clone(),
+                release: member.release.clone(),
+                state: "preparing",
+                away_ms: None,
+                failed_requests: None,
+                reason: None,
+            };
+            match rollout.machines.get(node) {
+                None => {}
+                Some(Progress::Ready) => view.state = "ready",
+                Some(Progress::Away) => view.state = "restarting",
+                Some(Progress::Updated { away_ms, failed }) => {
+                    (view.state, view.away_ms, view.failed_requests) = ("updated", Some(*away_ms), Some(*failed));
+                }
+                Some(Progress::Failed { reason }) => (view.state, view.reason) = ("failed", Some(reason.clone())),
+            }
+            view
+        })
+        .collect();
+    let left = machines.iter().filter(|machine| machine.state != "updated").count() as u64;
+    let state = match rollout.stage {
+        _ if machines.iter().any(|machine| machine.state == "failed") => "stopped",
+        Stage::Finished => "finished",
+        _ if left == 0 => "complete",
+        Stage::Paused => "waiting",
+        Stage::Going => "going",
+    };
+    RolloutView {
+        release: rollout.release.clone(),
+        before: rollout.before.clone(),
+        begun: time::rfc3339(rollout.begun_ms),
+        is_rollback: rollout.is_back,
+        is_preview: false,
+        state,
+        waits_for: None,
+        seconds_left: left * (PROBATION.as_secs() + RESTART_S),
+        machines,
+    }
+}

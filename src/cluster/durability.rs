@@ -1,0 +1,497 @@
+//! Checks that this node still has all that it acked, and refills it if not (ADR 23). One task drives
+//! `proto::cluster::durability` for the life of the process.
+//!
+//! Invariants:
+//! - A node in doubt is not [serving](Cluster::is_serving). It does not ack, answer reads, mint, vote or report journal
+//!   positions.
+//! - The node always answers what it remembers of its peers, so nodes that start together do not wait for each other.
+//! - A loss is on disk from before the refill until its end, so a killed node resumes.
+//! - The node durably clears its marks of merged partitions before it reports the loss to the layout. The layout
+//!   records the loss before the first partition is merged. All partitions are durably merged before the node serves.
+//! - The journal gets a new number before the node reports its position again.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::REPORT_AGAIN;
+use ringfort_base::{rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::cluster::durability::{
+    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
+};
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::identity::Identity;
+use ringfort_store::marks::Marks;
+use ringfort_store::memory::{Known, Loss, Own};
+use ringfort_store::partition::open::DiskStore;
+
+/// How long a node that is asked what it remembers may take: it looks it up in memory.
+const DOUBT_ASK: Duration = Duration::from_millis(500);
+/// How long a node that starts waits for the last of those whom it asks what they remember of it, before a majority is enough:
+/// longer than the longest wait between two calls to one that lives.
+const DOUBT_PATIENCE: Duration = Duration::from_secs(3);
+/// How often a node that is not certain of itself, or gets back what it lost, looks how far it is.
+const DURABILITY_TICK: Duration = Duration::from_millis(100);
+/// How often what is remembered of the others' journals is noted on disk, where it changed: one small file, and a sync that
+/// no request waits for. What goes back by less than this, together with all who heard more, is not noticed.
+const MEMORY_EVERY: Duration = Duration::from_secs(1);
+
+/// How far the two journals were durable as this process, or the first one in doubt, began.
+#[derive(Debug, Clone, Copy)]
+pub struct Opened {
+    pub start: u64,
+    /// The journal of the data.
+    pub data: u64,
+    /// That of the control group.
+    pub control: u64,
+    pub others_vote: bool,
+}
+
+/// What it is not certain of.
+#[derive(Default)]
+struct Doubts {
+    data: Option<Doubt>,
+    control: Option<Doubt>,
+}
+
+/// Of a loss, for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LossView {
+    /// What happened; none while it still asks.
+    pub why: Option<String>,
+    /// Partitions that are merged anew.
+    pub merged: usize,
+    pub partitions: usize,
+}
+
+fn reach(own: Own, opened: u64, group: u64) -> Reach {
+    Reach { journal: own.journal, opened, group }
+}
+
+/// Knows whether this node still has all that it acknowledged.
+pub struct Durability {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    stopping: Stopping,
+    store: Arc<DiskStore>,
+    opened: Mutex<Opened>,
+    doubts: Mutex<Doubts>,
+    woken: watch::Sender<()>,
+    /// How far a refill is, as the task saw it last: partitions that are merged, of how many.
+    refilled: Mutex<(usize, usize)>,
+}
+
+impl Durability {
+    /// A node whose data nobody shares is certain at once. It asks about the control journal only if others vote.
+    pub fn open(runtime: &Runtime, opened: Opened, identity: &Identity) -> std::io::Result<Self> {
+        let cluster = &runtime.cluster;
+        let state = runtime.control.state();
+        let memory = &cluster.memory;
+        let counts_on_others = !state.layout.shares_with(identity.node).is_empty();
+        // Whoever is just let in has said nothing yet.
+        let asks_data = identity.born && counts_on_others && memory.read(|known| known.loss.is_none());
+        let asks_control = opened.others_vote && memory.read(|known| !known.pledge_broken);
+        memory.change(|known| {
+            known.data.doubt = asks_data.then(|| known.data.doubt.unwrap_or(opened.data));
+            known.control.doubt = asks_control.then(|| known.control.doubt.unwrap_or(opened.control));
+        })?;
+        let Known { data, control, loss, .. } = memory.read(Known::clone);
+        let opened = Opened {
+            data: data.doubt.unwrap_or(opened.data),
+            control: control.doubt.unwrap_or(opened.control),
+            ..opened
+        };
+        let patient_until_ms = now_ms() + time::millis(DOUBT_PATIENCE);
+        let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until_ms);
+        cluster.set_whole(!asks_data && loss.is_none());
+        Ok(Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            store: runtime.store.clone(),
+            opened: Mutex::new(opened),
+            doubts: Mutex::new(Doubts {
+                data: asks_data.then(|| doubt(data, opened.data)),
+                control: asks_control.then(|| doubt(control, opened.control)),
+            }),
+            woken: watch::Sender::new(()),
+            refilled: Mutex::default(),
+        })
+    }
+
+    /// What this node says of itself.
+    pub fn durable_positions(&self) -> Option<DurablePositions> {
+        // First how far it is: what becomes durable later is said later.
+        let (data, control) = (self.store.journal().durable_group(), self.control.group.durable_group());
+        let (own_data, own_control) = self.cluster.memory.read(|known| (known.data, known.control));
+        let opened = *self.opened.lock();
+        let certain_of_control =
+            self.doubts.lock().control.is_none() && self.control.group.vote_guard() == VoteGuard::Kept;
+        Some(DurablePositions {
+            start: opened.start,
+            data: self.cluster.is_whole().then(|| reach(own_data, opened.data, data)),
+            control: certain_of_control.then(|| reach(own_control, opened.control, control)),
+        })
+    }
+
+    /// What this node remembers of another.
+    pub fn remembered(&self, node: NodeId) -> Response {
+        Response::Remembered(self.cluster.memory.read(|known| known.others.of(node)))
+    }
+
+    /// Somebody remembers more than this life began with: it was not to be reached while this node asked.
+    pub fn hear_loss(&self, from: NodeId, remembered: Remembered) {
+        let opened = *self.opened.lock();
+        let (data, control) = self.cluster.memory.read(|known| (known.data, known.control));
+        let speaks = |said: Option<ClaimedReach>, own: Own, opened_at| {
+            let said = said.filter(|said| said.start < opened.start && said.reach.journal == own.journal)?;
+            reach(own, opened_at, opened_at).misses(&said.reach)
+        };
+        let mut doubts = self.doubts.lock();
+        if let Some(gap) = speaks(remembered.data, data, opened.data) {
+            tracing::error!(%from, gap = gap.in_words(), "the journal is not what it was");
+            self.cluster.set_whole(false);
+            doubts.data = Some(missing(gap, from, reach(data, opened.data, opened.data)));
+        }
+        if let Some(gap) = speaks(remembered.control, control, opened.control) {
+            tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
+            self.control.group.set_vote_guard(VoteGuard::Asking);
+            doubts.control = Some(missing(gap, from, reach(control, opened.control, opened.control)));
+        }
+        drop(doubts);
+        self.woken.send_replace(());
+    }
+
+    /// Whether this node has to merge anew what it owns.
+    pub(crate) fn is_refilling(&self) -> bool {
+        !self.cluster.is_whole() && self.cluster.memory.read(|known| known.loss.as_ref().is_some_and(|loss| loss.begun))
+    }
+
+    /// What is wrong with what this node holds, if anything is.
+    #[must_use]
+    pub fn loss(&self) -> Option<LossView> {
+        if self.cluster.is_whole() {
+            return None;
+        }
+        let why = self.cluster.memory.read(|known| known.loss.as_ref().map(|loss| loss.why.clone()));
+        let (merged, partitions) = *self.refilled.lock();
+        Some(LossView { why, merged, partitions })
+    }
+
+    /// Finds out how this node stands, makes good what it lost, and notes what it remembers of the others, until it stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut woken = self.woken.subscribe();
+        let mut noted = time::mono();
+        let mut keeper =
+            Keeper { durability: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
+        loop {
+            let step = keeper.look().await;
+            if let Err(error) = &step {
+                tracing::warn!(%error, "how this node stands could not be noted; it is tried again");
+            }
+            if noted.elapsed() >= MEMORY_EVERY {
+                noted = time::mono();
+                self.note_memory().await;
+            }
+            let pause = if keeper.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                _sender_lives = woken.changed() => {}
+                () = self.stopping.begun() => break,
+            }
+        }
+        self.note_memory().await;
+    }
+
+    async fn note_memory(self: &Arc<Self>) {
+        let state = self.control.state();
+        if let Err(error) = self.change_memory(move |known| known.others.keep(|node| !state.is_gone(node))).await {
+            tracing::warn!(%error, "what is remembered of the others could not be noted");
+        }
+    }
+
+    async fn change_memory(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut Known) + Send + 'static,
+    ) -> Result<(), NodeError> {
+        let this = self.clone();
+        worker::block("noting what is remembered", move || {
+            let noted = this.cluster.memory.change(change);
+            noted.map_err(|source| NodeError::Io { doing: "noting what is remembered of the journals", source })
+        })
+        .await
+    }
+}
+
+fn missing(gap: Gap, from: NodeId, reach: Reach) -> Doubt {
+    let group = match gap {
+        Gap::WentBack { from, .. } | Gap::Another { from } => from,
+    };
+    let mut doubt = Doubt::new(reach, 0);
+    doubt.hear(from, Some(&Reach { group, ..reach }));
+    doubt
+}
+
+struct Keeper {
+    durability: Arc<Durability>,
+    /// The view counts as fresh where there was contact since.
+    contact_since: Instant,
+    lost_said: Option<Instant>,
+    floor_asked: Option<Instant>,
+}
+
+impl Keeper {
+    fn is_at_rest(&self) -> bool {
+        let doubts = self.durability.doubts.lock();
+        doubts.data.is_none()
+            && doubts.control.is_none()
+            && self.durability.cluster.is_whole()
+            && self.durability.control.group.vote_guard() == VoteGuard::Kept
+    }
+
+    async fn look(&mut self) -> Result<(), NodeError> {
+        self.ask().await;
+        self.judge_data().await?;
+        self.judge_control().await?;
+        self.advance_vote_guard().await?;
+        self.make_good().await
+    }
+
+    /// Asks those who have not said yet what they remember.
+    async fn ask(&self) {
+        let unheard: Vec<NodeId> = {
+            let doubts = self.durability.doubts.lock();
+            let asked = |node: &NodeId| {
+                [&doubts.data, &doubts.control].into_iter().flatten().any(|doubt| !doubt.has_heard(*node))
+            };
+            self.everyone().into_iter().filter(asked).collect()
+        };
+        let durability = &self.durability;
+        let ask = async |to: NodeId| {
+            let left_ms = time::millis(DOUBT_ASK);
+            let steady_ms = time::steady_ms().0;
+            let stamp = durability.cluster.stamp();
+            let question =
+                RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request: Request::Remember };
+            let answer = durability.cluster.ask(to, Lane::Requests, question.encode(), DOUBT_ASK).await;
+            match answer {
+                Ok(ResponseFrame { response: Response::Remembered(remembered), .. }) => Some((to, remembered)),
+                Ok(_) | Err(_) => None,
+            }
+        };
+        for (from, remembered) in join_all(unheard.into_iter().map(ask)).await.into_iter().flatten() {
+            let mut doubts = self.durability.doubts.lock();
+            if let Some(doubt) = &mut doubts.data {
+                doubt.hear(from, remembered.data.map(|said| said.reach).as_ref());
+            }
+            if let Some(doubt) = &mut doubts.control {
+                doubt.hear(from, remembered.control.map(|said| said.reach).as_ref());
+            }
+        }
+    }
+
+    fn everyone(&self) -> BTreeSet<NodeId> {
+        let (state, me) = (self.durability.control.state(), self.durability.cluster.who.node);
+        let mut all: BTreeSet<NodeId> =
+            state.members.keys().copied().filter(|id| state.member(*id).is_some()).collect();
+        all.extend(self.durability.control.group.voters());
+        all.remove(&me);
+        all
+    }
+
+    async fn judge_data(&self) -> Result<(), NodeError> {
+        let view = self.durability.control.view();
+        let mut others = view.state.layout.shares_with(self.durability.cluster.who.node);
+        // Who is gone for ever is not asked: somebody ordered to go on without.
+        others.retain(|node| view.state.member(*node).is_some());
+        let verdict = self.durability.doubts.lock().data.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
+        match verdict {
+            None | Some(Verdict::Wait) => {}
+            Some(Verdict::Whole) => {
+                self.durability.change_memory(|known| known.data.doubt = None).await?;
+                let mut doubts = self.durability.doubts.lock();
+                // Somebody may have spoken meanwhile.
+                if doubts.data.as_ref().is_some_and(|doubt| doubt.verdict(&others, now_ms()) != Verdict::Whole) {
+                    return Ok(());
+                }
+                doubts.data = None;
+                self.durability.cluster.set_whole(true);
+                tracing::info!("the others know of nothing that this node has not");
+            }
+            Some(Verdict::Misses(gap)) => {
+                let why = format!("the journal {}", gap.in_words());
+                tracing::error!(
+                    why,
+                    "this node has lost what it had acked; it gets it back from the others before it serves"
+                );
+                let loss = Loss { why, begun: false };
+                self.durability.change_memory(|known| known.loss = Some(loss)).await?;
+                self.durability.doubts.lock().data = None;
+            }
+        }
+        Ok(())
+    }
+
+    async fn judge_control(&self) -> Result<(), NodeError> {
+        let (me, group) = (self.durability.cluster.who.node, &self.durability.control.group);
+        let others: BTreeSet<NodeId> = group.voters().into_iter().filter(|node| *node != me).collect();
+        let verdict = self.durability.doubts.lock().control.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
+        match verdict {
+            None | Some(Verdict::Wait) => {}
+            Some(Verdict::Whole) => {
+                self.durability.change_memory(|known| known.control.doubt = None).await?;
+                let mut doubts = self.durability.doubts.lock();
+                if doubts.control.as_ref().is_some_and(|doubt| doubt.verdict(&others, now_ms()) != Verdict::Whole) {
+                    return Ok(());
+                }
+                doubts.control = None;
+                group.set_vote_guard(VoteGuard::Kept);
+            }
+            Some(Verdict::Misses(gap)) => {
+                let why = gap.in_words();
+                tracing::error!(
+                    why,
+                    "the control journal is not what it was: no vote before the leader has caught it up"
+                );
+                self.durability.change_memory(|known| known.pledge_broken = true).await?;
+                group.set_vote_guard(VoteGuard::Broken);
+                self.durability.doubts.lock().control = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// A voter that forgot what it promised asks the others for their terms, and is one again once it is caught up.
+    async fn advance_vote_guard(&mut self) -> Result<(), NodeError> {
+        if !self.durability.cluster.memory.read(|known| known.pledge_broken) {
+            return Ok(());
+        }
+        let group = &self.durability.control.group;
+        match group.vote_guard() {
+            VoteGuard::Asking => {}
+            VoteGuard::Broken => {
+                if is_due(&mut self.floor_asked, DOUBT_ASK)
+                    && let Some(floor) = group.floor(DOUBT_ASK).await
+                {
+                    group.set_vote_guard(VoteGuard::CatchingUp { floor });
+                }
+            }
+            VoteGuard::CatchingUp { .. } => {}
+            VoteGuard::Kept => {
+                let control = group.durable_group();
+                let own = Own { journal: new_number(), doubt: None };
+                self.durability
+                    .change_memory(move |known| {
+                        known.control = own;
+                        known.pledge_broken = false;
+                    })
+                    .await?;
+                self.durability.opened.lock().control = control;
+                tracing::info!("the control journal is caught up; this node votes again");
+            }
+        }
+        Ok(())
+    }
+
+    /// Gets back what was lost: first the layout has to know of it, then every partition is merged.
+    async fn make_good(&mut self) -> Result<(), NodeError> {
+        let Some(loss) = self.durability.cluster.memory.read(|known| known.loss.clone()) else { return Ok(()) };
+        if !loss.begun {
+            // What it holds may be older than the floors that it has agreed to.
+            let forget = |marks: &mut Marks| {
+                marks.synced.clear();
+                marks.floors.clear();
+            };
+            self.durability.cluster.change_marks(forget).await?;
+            self.durability.change_memory(|known| known.loss = Some(Loss { begun: true, ..loss })).await?;
+        }
+        let durability = &self.durability;
+        let contact = durability.control.group.contact().and_then(|age| time::mono().checked_sub(age));
+        if contact.is_none_or(|at| at < self.contact_since) {
+            return Ok(());
+        }
+        let (view, me) = (durability.control.view(), durability.cluster.who.node);
+        if view.state.member(me).is_none() {
+            return Ok(());
+        }
+        if !view.state.layout.is_lost(me) {
+            if is_due(&mut self.lost_said, REPORT_AGAIN) {
+                self.say_lost().await;
+            }
+            return Ok(());
+        }
+        let (merged, partitions) = refilled(durability, &view);
+        *self.durability.refilled.lock() = (merged, partitions);
+        if merged == partitions { self.is_refilled().await } else { Ok(()) }
+    }
+
+    async fn say_lost(&self) {
+        let command = Command::Cluster(Change::Lost { node: self.durability.cluster.who.node });
+        if let Err(error) = self.durability.control.group.propose(command).await {
+            tracing::debug!(%error, "that this node has lost what it had could not be said yet");
+        }
+    }
+
+    async fn is_refilled(&self) -> Result<(), NodeError> {
+        let opened = self.durability.store.journal().durable_group();
+        let own = Own { journal: new_number(), doubt: None };
+        self.durability
+            .change_memory(move |known| {
+                known.data = own;
+                known.loss = None;
+            })
+            .await?;
+        self.durability.opened.lock().data = opened;
+        self.durability.cluster.set_whole(true);
+        tracing::info!("this node has back what it had lost, and serves");
+        Ok(())
+    }
+}
+
+fn new_number() -> u64 {
+    rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw())
+}
+
+fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
+    let due = last.is_none_or(|at| at.elapsed() >= every);
+    if due {
+        *last = Some(time::mono());
+    }
+    due
+}
+
+/// What a node that has to merge a partition anew merges; none where it owns nothing of it.
+pub(crate) fn refill_of(assignment: &Assignment, view: &View, me: NodeId) -> Option<Sources> {
+    let owns = assignment.lists().any(|list| list.owners.contains(&me));
+    owns.then(|| assignment.refill(me, &view.state.numbers()))
+}
+
+/// How many partitions are merged, and of how many.
+fn refilled(durability: &Durability, view: &View) -> (usize, usize) {
+    let me = durability.cluster.who.node;
+    let done = durability.cluster.marks.read(|marks| marks.synced.clone());
+    let wanted: Vec<_> = view
+        .state
+        .layout
+        .assignments()
+        .filter_map(|(partition, assignment)| Some((partition, refill_of(assignment, view, me)?.since)))
+        .collect();
+    let is_done = |(partition, since): &&(_, u64)| done.get(partition).is_some_and(|done| done >= since);
+    (wanted.iter().filter(is_done).count(), wanted.len())
+}

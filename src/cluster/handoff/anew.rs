@@ -1,0 +1,59 @@
+//! Prepares a partition for its refill after a loss. Its remaining keys may have been deleted and purged elsewhere.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::handoff::{Handoff, give_up};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// Where others have purged what this node knows nothing of, as their floor tells, what it holds goes, once, durably. Not what
+/// nobody else may have: a deleted value may come back where a bucket lets one owner ack alone, but no acked one is given up.
+///
+/// # Errors
+/// Of the store; it is to be called again before anything is merged.
+pub(super) async fn begin(
+    handoff: &Arc<Handoff>,
+    view: &View,
+    partition: PartitionId,
+    floor: u64,
+) -> Result<(), NodeError> {
+    let known = handoff.cluster.marks.read(|marks| marks.floors.get(&partition).copied().unwrap_or(0));
+    if known >= floor {
+        return Ok(());
+    }
+    let (assignment, me) = (view.assignment(partition), handoff.cluster.who.node);
+    let buckets = view.state.buckets.values().filter(|bucket| assignment.is_elsewhere(me, bucket.numbers));
+    let (looker, buckets) = (handoff.clone(), buckets.map(|bucket| bucket.id).collect());
+    let held = worker::block("looking what may be deleted", move || places_in(&looker, partition, &buckets)).await?;
+    if !held.is_empty() {
+        tracing::info!(%partition, keys = held.len(), "others have purged since what was deleted; all is brought anew");
+    }
+    for place in held {
+        give_up(handoff, &place, || true).await?;
+    }
+    handoff.store.raise_floor(partition, floor);
+    let noted = handoff.cluster.change_marks(move |marks| {
+        marks.floors.insert(partition, floor);
+    });
+    noted.await
+}
+
+/// Everything that is here of a partition's buckets, whole or damaged.
+fn places_in(
+    handoff: &Handoff,
+    partition: PartitionId,
+    buckets: &BTreeSet<BucketId>,
+) -> Result<Vec<IndexKey>, NodeError> {
+    handoff.keys.wait_for_all_of_it()?;
+    let mut places = Vec::new();
+    handoff.store.scan_raw(partition, &mut |place, _| {
+        places.extend(IndexKey::parse(place).filter(|place| buckets.contains(&place.bucket())));
+        ControlFlow::Continue(())
+    })?;
+    Ok(places)
+}

@@ -1,0 +1,137 @@
+//! Serves pages of a partition to its new owner.
+//!
+//! A preference list is longer than most buckets' `n`, so the new owner may be within the first `n` for only some
+//! buckets. It gets only those (`Assignment::gives`). Owning another bucket takes a transition, in which it asks again.
+
+use std::collections::BTreeSet;
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+
+use crate::handoff::Handoff;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::message::{Response, Sealed, Why, WireKey};
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::open::DiskStore;
+
+/// Bytes of objects in one page of a partition on its way: with everything around it, within a frame.
+const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
+
+/// What is walked for a page: these buckets of a partition, behind this place.
+pub(crate) struct Walk {
+    pub partition: PartitionId,
+    pub buckets: BTreeSet<BucketId>,
+    pub after: Option<IndexKey>,
+}
+
+impl Handoff {
+    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
+    pub(crate) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
+        let adopted = self.cluster.marks.read(|marks| marks.adopted);
+        view.assignment(partition).may_give(self.cluster.who.node, adopted)
+    }
+
+    /// A page of the objects that a node is to have, or of their digests.
+    pub async fn page(
+        self: &Arc<Self>,
+        view: &View,
+        to: NodeId,
+        partition: PartitionId,
+        after: Option<WireKey>,
+        whole: bool,
+    ) -> Response {
+        if !self.may_give(view, partition) {
+            return Response::Refused(Why::NotYet);
+        }
+        let after = match after.as_ref().map(WireKey::get) {
+            Some(None) => return Response::Refused(Why::NotYet),
+            Some(Some(after)) => Some(after),
+            None => None,
+        };
+        let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
+        let given = view.state.buckets.values().filter(|bucket| assignment.gives(me, to, bucket.numbers));
+        let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
+        let this = self.clone();
+        let page = worker::block("reading a page of a partition", move || {
+            this.keys.wait_for_all_of_it()?;
+            if whole { this.objects(&walk) } else { this.digests(&walk) }
+        });
+        page.await.unwrap_or(Response::Refused(Why::NotYet))
+    }
+
+    fn objects(&self, walk: &Walk) -> Result<Response, NodeError> {
+        let (mut objects, mut bytes) = (Vec::new(), 0);
+        let more = walk.visit(&self.store, &mut |place, object| {
+            let sealed = Sealed::of(place, &object);
+            let full = objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
+            if full && !objects.is_empty() {
+                return ControlFlow::Break(());
+            }
+            bytes += sealed.len() + place.as_bytes().len();
+            objects.push((WireKey::from(place), sealed));
+            ControlFlow::Continue(())
+        })?;
+        Ok(Response::Objects { objects, more })
+    }
+
+    fn digests(&self, walk: &Walk) -> Result<Response, NodeError> {
+        let mut digests = Vec::new();
+        let more = walk.visit(&self.store, &mut |place, object| {
+            if digests.len() >= HANDOFF_PAGE_OBJECTS {
+                return ControlFlow::Break(());
+            }
+            digests.push((WireKey::from(place), object.fingerprint()));
+            ControlFlow::Continue(())
+        })?;
+        Ok(Response::Digests { digests, more })
+    }
+
+    /// Certain objects of a partition.
+    pub fn these(&self, view: &View, partition: PartitionId, places: &[WireKey]) -> Response {
+        if !self.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
+            return Response::Refused(Why::NotYet);
+        }
+        let (mut objects, mut bytes, mut more) = (Vec::new(), 0, false);
+        for place in places {
+            let Ok((key, object)) = self.replica.held(place) else { return Response::Refused(Why::NotYet) };
+            let Some(object) = object else { continue };
+            let sealed = Sealed::of(&key, &object);
+            if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
+                more = true;
+                break;
+            }
+            bytes += sealed.len();
+            objects.push((place.clone(), sealed));
+        }
+        Response::Objects { objects, more }
+    }
+}
+
+impl Walk {
+    /// Visits the objects in order until `visit` breaks; whether it did, so that more are there.
+    pub(crate) fn visit(
+        &self,
+        store: &DiskStore,
+        visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
+    ) -> Result<bool, NodeError> {
+        let mut broke = false;
+        let first = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
+        for bucket in self.buckets.range(first..) {
+            let behind = self.after.as_ref().filter(|after| after.bucket() == *bucket);
+            let from = behind.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
+            store.scan(self.partition, *bucket, from, &mut |place, object| {
+                let flow = visit(place, object);
+                broke = flow.is_break();
+                flow
+            })?;
+            if broke {
+                break;
+            }
+        }
+        Ok(broke)
+    }
+}

@@ -1,0 +1,302 @@
+//! Pulls one partition to this node by driving `proto::cluster::handoff`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinHandle;
+
+use crate::handoff::{Handoff, anew};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
+use ringfort_base::time;
+use ringfort_proto::cluster::handoff::{Effect, Here, PAGE_MS, Pull};
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
+use ringfort_runtime::cluster::view::{Lane, View, now_ms};
+use ringfort_runtime::worker;
+use ringfort_store::partition::{Pending, StoreError};
+
+/// A partition on its way here.
+pub(super) struct Pulling {
+    /// From whom, and for which lists.
+    pub(super) sources: Sources,
+    task: JoinHandle<Here>,
+    /// Dropped, it ends the pull behind the page that is on its way.
+    _goes_on: watch::Sender<()>,
+}
+
+/// Turns to merge: few at a time, none while handoff is paused.
+pub(super) struct Turns {
+    free: Semaphore,
+    paused: watch::Sender<bool>,
+}
+
+impl Turns {
+    pub(super) fn new() -> Self {
+        Self { free: Semaphore::new(HANDOFFS_AT_ONCE), paused: watch::Sender::new(false) }
+    }
+
+    /// Whoever merges rests behind the page that is on its way, or goes on.
+    pub(super) fn pause(&self, pause: bool) {
+        self.paused.send_if_modified(|paused| std::mem::replace(paused, pause) != pause);
+    }
+}
+
+impl Pulling {
+    /// Begins to merge a partition, once it is its turn; behind the pull before it, whose last page is on its way still.
+    pub(super) fn begin(
+        transfer: Transfer,
+        sources: Sources,
+        turns: Arc<Turns>,
+        here: Here,
+        before: Option<Self>,
+    ) -> Self {
+        let (goes_on, until) = watch::channel(());
+        let (wanted, before) = (sources.clone(), before.map(|before| before.task));
+        let task = worker::spawn("merging a partition", async move {
+            // One that failed brought nothing that is known of.
+            let brought = match before {
+                Some(before) => before.await.unwrap_or(Here::Nothing),
+                None => Here::Nothing,
+            };
+            let here = if brought == Here::Nothing { here } else { brought };
+            transfer.merge_in_turn(wanted, &turns, here, until).await
+        });
+        Self { sources, task, _goes_on: goes_on }
+    }
+
+    /// Whether it goes on no more.
+    pub(super) fn has_ended(&self) -> bool {
+        self.task.is_finished()
+    }
+}
+
+/// When objects were read that another node sends.
+#[derive(Clone, Copy)]
+struct Read {
+    steady_ms: u64,
+    /// Its floor of the partition.
+    floor: u64,
+}
+
+impl Read {
+    fn of(answer: &ResponseFrame) -> Self {
+        Self { steady_ms: answer.steady_ms, floor: answer.floor }
+    }
+}
+
+/// Brings objects of one partition from other nodes, under one view.
+pub(crate) struct Transfer {
+    handoff: Arc<Handoff>,
+    view: Arc<View>,
+    partition: PartitionId,
+}
+
+impl Transfer {
+    pub fn new(handoff: &Arc<Handoff>, view: &Arc<View>, partition: PartitionId) -> Self {
+        Self { handoff: handoff.clone(), view: Arc::clone(view), partition }
+    }
+
+    /// Merges the partition from enough of its owners, then notes that it is synced. Begun anew when the partition changes: what was
+    /// brought then is not brought again. Ends early with the sender of `until`.
+    async fn merge_in_turn(
+        mut self,
+        sources: Sources,
+        turns: &Turns,
+        here: Here,
+        mut until: watch::Receiver<()>,
+    ) -> Here {
+        let (me, from) = (self.handoff.cluster.who.node, self.handoff.cluster.nearest(sources.from()));
+        let is_source = self.view.assignment(self.partition).now.is_synced(me);
+        let mut pull = Pull::new(me, from, if is_source { Here::All } else { here });
+        let (mut turn, mut paused) = (None, turns.paused.subscribe());
+        while !sources.enough(pull.merged()) {
+            if until.has_changed().is_err() {
+                return pull.here();
+            }
+            if *paused.borrow() {
+                turn = None;
+                tokio::select! {
+                    _goes_on = paused.wait_for(|paused| !*paused) => {}
+                    _ended = until.changed() => return pull.here(),
+                }
+            }
+            if turn.is_none() {
+                turn = tokio::select! {
+                    // Never closed.
+                    turn = turns.free.acquire() => turn.ok(),
+                    _ended = until.changed() => return pull.here(),
+                };
+                // Not before: what is asked for is given its time from here on.
+                pull.handle_timeout(now_ms());
+            }
+            match pull.poll_effect() {
+                Some(effect) => self.perform(&mut pull, effect, &until).await,
+                None => {
+                    if pull.rests() {
+                        // Too few of its sources are there: nobody waits for them but this partition.
+                        turn = None;
+                    }
+                    let rest = pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS);
+                    // Whichever comes first.
+                    let _over = tokio::time::timeout(Duration::from_millis(rest), until.changed()).await;
+                    if turn.is_some() {
+                        pull.handle_timeout(now_ms());
+                    }
+                }
+            }
+        }
+        let (partition, since) = (self.partition, sources.since);
+        let purged = self.handoff.store.purged(partition);
+        let noted = self.handoff.cluster.change_marks(move |marks| {
+            marks.synced.insert(partition, since);
+            marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+        });
+        if let Err(error) = noted.await {
+            tracing::warn!(%partition, %error, "a merged partition could not be noted; it is merged again");
+        }
+        Here::Some
+    }
+
+    async fn perform(&mut self, pull: &mut Pull<IndexKey>, effect: Effect<IndexKey>, until: &watch::Receiver<()>) {
+        let partition = self.partition;
+        let behind = |after: Option<IndexKey>| after.as_ref().map(WireKey::from);
+        match effect {
+            Effect::AskObjects { from, question, after } => {
+                let answer = self.ask_page(from, Request::PageOfObjects { partition, after: behind(after) }).await;
+                match answer.map(|answer| (Read::of(&answer), answer.response)) {
+                    Some((read, Response::Objects { objects, more })) => {
+                        let last = objects.last().and_then(|(place, _)| place.get());
+                        pull.objects(question, objects.len(), last, more, now_ms());
+                        match self.store(&objects, read, until).await {
+                            Some(bytes) => {
+                                self.count(bytes);
+                                objects.iter().for_each(|_| pull.stored(question, now_ms()));
+                            }
+                            None => pull.refused(question, now_ms()),
+                        }
+                    }
+                    _ => pull.refused(question, now_ms()),
+                }
+            }
+            Effect::AskDigests { from, question, after } => {
+                match self.ask_page(from, Request::PageOfDigests { partition, after: behind(after) }).await {
+                    Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
+                        let last = digests.last().and_then(|(place, _)| place.get());
+                        let store = &self.handoff.store;
+                        let differing = digests
+                            .into_iter()
+                            .filter_map(|(place, theirs)| place.get().filter(|place| !store.holds(place, theirs)));
+                        pull.digests(question, differing.collect(), last, more, now_ms());
+                    }
+                    _ => pull.refused(question, now_ms()),
+                }
+            }
+            Effect::AskThese { from, question, places } => match self.fetch(from, &places, until).await {
+                Some(bytes) => {
+                    self.count(bytes);
+                    pull.objects(question, 0, None, false, now_ms());
+                }
+                None => pull.refused(question, now_ms()),
+            },
+            Effect::Merged { .. } => pull.go_on(now_ms()),
+        }
+    }
+
+    fn count(&self, bytes: u64) {
+        self.handoff.handed_off.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
+    /// more than one is in memory. Returns how many bytes came; none where not all of them did.
+    pub async fn fetch(&self, from: NodeId, places: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
+        let (mut left, mut bytes) = (places, 0);
+        loop {
+            let request =
+                Request::These { partition: self.partition, places: left.iter().map(WireKey::from).collect() };
+            let answer = self.ask(from, request).await?;
+            let read = Read::of(&answer);
+            let Response::Objects { objects, more } = answer.response else { return None };
+            let last = objects.last().and_then(|(place, _)| place.get());
+            bytes += self.store(&objects, read, until).await?;
+            let at = last.and_then(|last| left.iter().position(|place| *place == last));
+            match at.and_then(|at| left.get(at + 1..)).filter(|rest| more && !rest.is_empty()) {
+                Some(_) if until.has_changed().is_err() => return None,
+                Some(rest) => left = rest,
+                None => return Some(bytes),
+            }
+        }
+    }
+
+    /// None at once where nothing came back from it a moment ago: each partition would wait for it anew.
+    async fn ask(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
+        if self.handoff.cluster.is_silent(from) {
+            return None;
+        }
+        let body = self.handoff.keys.question(&self.view, self.partition, PAGE_MS, request);
+        let answer = self.handoff.cluster.ask(from, Lane::Bulk, body, Duration::from_millis(PAGE_MS)).await.ok()?;
+        // Before anything is minted on what is not here any more.
+        self.handoff.store.raise_purged(self.partition, answer.purged);
+        Some(answer)
+    }
+
+    /// A page of a source. What this node held before it lost something may be deleted and purged by now, and then it goes
+    /// before anything of the page is looked at or stored.
+    async fn ask_page(&self, from: NodeId, request: Request) -> Option<ResponseFrame> {
+        let answer = self.ask(from, request).await?;
+        if self.handoff.durability.is_refilling()
+            && let Err(error) = anew::begin(&self.handoff, &self.view, self.partition, answer.floor).await
+        {
+            let partition = self.partition;
+            tracing::warn!(%partition, %error, "what may be deleted since could not be given up; the merge waits for it");
+            return None;
+        }
+        Some(answer)
+    }
+
+    /// Merges what came; returns how many bytes when all of it is durable. Not faster than handoff may be. None where that
+    /// cannot be.
+    async fn store(&self, objects: &[(WireKey, Sealed)], read: Read, until: &watch::Receiver<()>) -> Option<u64> {
+        let (began, mut bytes) = (time::mono(), 0_u64);
+        let mut pendings = Vec::with_capacity(objects.len());
+        for (place, object) in objects {
+            bytes += object.len() as u64;
+            pendings.extend(self.merge(place, object, read, until).await?);
+        }
+        for pending in pendings {
+            pending.durable().await.ok()?;
+        }
+        let least = Duration::from_micros(bytes * 1_000_000 / HANDOFF_BYTES_PER_SECOND);
+        tokio::time::sleep(least.saturating_sub(began.elapsed())).await;
+        Some(bytes)
+    }
+
+    /// None: it could not be; otherwise what to wait for. Where too much is under way here, it waits until that is past:
+    /// the page need not come again for it.
+    async fn merge(
+        &self,
+        place: &WireKey,
+        object: &Sealed,
+        read: Read,
+        until: &watch::Receiver<()>,
+    ) -> Option<Option<Pending>> {
+        let place = place.get().filter(|place| place.partition() == self.partition)?;
+        // Of a bucket that is gone by now nothing is needed.
+        let Some(known) = self.handoff.control.view().bucket(place.bucket()) else { return Some(None) };
+        let mut object = object.open(&place).ok()?;
+        object.rebase(read.steady_ms, now_ms());
+        loop {
+            // An answer may come after this node has given the key up. Nothing would remove that copy.
+            if super::may_give_up(&self.handoff.control.view(), self.handoff.cluster.who.node, &place) {
+                return Some(None);
+            }
+            match self.handoff.store.merge(&place, &object, known.kind, read.floor) {
+                Err(StoreError::Busy) if until.has_changed().is_ok() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
+                merged => return merged.ok(),
+            }
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether one has ended with its maker.
+
+use serde::Serialize;
+
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::maker;
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::control::members::{Change, Invite};
+use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+/// An invite in a list, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct InviteView {
+    pub id: u64,
+    /// The name of the token or user that made it.
+    pub by: String,
+    pub via: Via,
+    pub made: String,
+    pub expires: String,
+    /// The node whose place the new machine takes.
+    pub replaces: Option<NodeId>,
+}
+
+/// The invites in the control state.
+pub struct Invites<'g> {
+    group: &'g Group,
+}
+
+impl<'g> Invites<'g> {
+    pub fn new(group: &'g Group) -> Self {
+        Self { group }
+    }
+
+    /// The invites that can still admit a machine, oldest first.
+    ///
+    /// # Errors
+    /// [`NodeError::NoControl`].
+    pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
+        self.group.catch_up().await?;
+        let (state, now_ms) = (self.group.state(), time::wall_ms());
+        let view = |(id, invite): (&u64, &Invite)| {
+            let maker = Maker::of_invite(&state, invite)?;
+            maker.still_backs(&state, invite.made_ms, now_ms).then(|| InviteView {
+                id: *id,
+                by: maker.name,
+                via: maker.via,
+                made: time::rfc3339(invite.made_ms),
+                expires: time::rfc3339(invite.expires_ms),
+                replaces: invite.replaces,
+            })
+        };
+        let open = state.invites.iter().filter(|(_, invite)| invite.used_by.is_none() && now_ms < invite.expires_ms);
+        Ok(open.filter_map(view).collect())
+    }
+
+    /// Removes an unused invite by its number.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`], or [`NodeError::Unsuitable`] if a machine has joined with it.
+    pub async fn remove(&self, caller: &Caller, number: &str) -> Result<(), NodeError> {
+        let id = number.parse().map_err(|_invalid| NodeError::NotFound { what: "invite", name: number.to_owned() })?;
+        self.group.catch_up().await?;
+        if let Some(used) = self.group.state().invites.get(&id).and_then(|invite| invite.used_by) {
+            let node = used.node;
+            return Err(NodeError::Unsuitable(format!(
+                "node {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` takes it out"
+            )));
+        }
+        self.order(caller, format!("removes invite {id}"), Change::RemoveInvite { id }).await?;
+        Ok(())
+    }
+
+    /// Stores a new invite and returns its number.
+    pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
+        let what = caller.as_maker(&self.group.state())?.audit_text(&invite);
+        self.remove_revoked(caller).await;
+        let Invite { hash, made_ms, expires_ms, replaces, .. } = invite;
+        let applied = self.order(caller, what, Change::Invite { hash, made_ms, expires_ms, replaces }).await?;
+        if let Applied::InviteAdded(id) = applied { Ok(id) } else { Err(NodeError::Unknown) }
+    }
+
+    /// Refuses an invite that has ended with its maker. The state machine checks everything else.
+    pub async fn check(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
+        self.group.catch_up().await?;
+        let state = self.group.state();
+        let invite = state.invites.values().find(|invite| invite.hash == *hash);
+        let valid = invite.is_some_and(|invite| !maker::is_revoked(&state, invite, time::wall_ms()));
+        if valid { Ok(()) } else { Err(NodeError::Control(Refused::NotInvited)) }
+    }
+
+    /// Removes the invites that have ended with their maker. That frees their slots, and nodes of an older release refuse
+    /// them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
+    pub async fn remove_revoked(&self, caller: &Caller) {
+        let (state, now_ms) = (self.group.state(), time::wall_ms());
+        for (&id, invite) in state.invites.iter() {
+            if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {
+                continue;
+            }
+            let what = format!("removes invite {id}, whose maker has lost access");
+            match self.order(caller, what, Change::RemoveInvite { id }).await {
+                Ok(_) | Err(NodeError::NotFound { .. } | NodeError::Control(_)) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "a revoked invite could not be removed");
+                    return;
+                }
+            }
+        }
+    }
+
+    async fn order(&self, caller: &Caller, what: String, change: Change) -> Result<Applied, NodeError> {
+        let command = Box::new(Command::Cluster(change));
+        Ok(self.group.propose(Command::Ordered { by: caller.by(), what, command }).await?)
+    }
+}

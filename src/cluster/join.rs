@@ -1,0 +1,408 @@
+//! Issues invites, and sends and answers join requests. An admitted node gets its id, its certificate and the cluster's
+//! authority, so it can admit others itself.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::invites::Invites;
+use crate::ring::Ring;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
+use ringfort_base::listen::Listen;
+use ringfort_base::redact::Redacted;
+use ringfort_base::{checksum, codec, listen, program, release, rng, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_net::peer::guest;
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::cluster::invite;
+use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
+use ringfort_proto::control::members::{Admission, Change, Invite};
+use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::addresses::Addresses;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_store::identity::{Identity, IdentityError};
+use ringfort_store::{data_dir, identity};
+
+/// How long a machine knocks at a cluster that does not answer: an operator may paste the token before the firewall opens.
+const JOIN_PATIENCE: Duration = Duration::from_secs(60);
+
+/// How long one seed may take to answer.
+const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between two rounds of knocking.
+const KNOCK_REST: Duration = Duration::from_millis(500);
+/// How long a node that has just begun is given to say where it is.
+const SEEDS_PATIENCE: Duration = Duration::from_secs(3);
+/// Kept until the node is in: after a lost answer it is known again by it.
+pub const NONCE_FILE: &str = "knock";
+
+/// Why a machine does not come in.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    #[error("{0}")]
+    Refused(String),
+    /// Nobody answered.
+    #[error(
+        "no node of the cluster could be asked ({0}); nothing was changed; check that TCP {1} can be reached from here \
+         and start again with the same token"
+    )]
+    Unreachable(String, String),
+    /// What was answered is no answer.
+    #[error("the answer of {0} is not understood; nothing was changed; is it of another release?")]
+    NotUnderstood(String),
+    /// What was given could not be kept.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+/// What a machine says of itself when it wants in.
+#[derive(Debug, Clone)]
+pub struct Applicant {
+    /// Its name for people.
+    pub name: String,
+    pub zone: String,
+    pub weight: u32,
+    /// Where other nodes reach it.
+    pub addresses: Vec<String>,
+    pub url: Option<String>,
+}
+
+/// Knocks at the seeds until one answers, and keeps what it gives.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn join(
+    dir: &Path,
+    token: &JoinToken,
+    applicant: &Applicant,
+) -> Result<(Identity, Vec<Neighbour>), JoinError> {
+    let Applicant { name, zone, weight, addresses, url } = applicant.clone();
+    let knock = JoinRequest {
+        secret: *token.secret.reveal(),
+        nonce: nonce(dir)?,
+        name: name.clone(),
+        zone,
+        weight,
+        addresses,
+        url,
+        release: release::own().to_owned(),
+    };
+    let admitted = knock_everywhere(token, &knock.encode()).await?;
+    let Admitted { cluster, node, authority, authority_key, certificate, key, neighbours } = admitted;
+    let given = identity::IssuedIdentity {
+        authority,
+        authority_key: Redacted::new(authority_key),
+        certificate,
+        key: Redacted::new(key),
+    };
+    let identity = identity::join(dir, cluster, node, &name, &given)?;
+    tracing::info!(%cluster, %node, "this machine was let into the cluster");
+    Ok((identity, neighbours))
+}
+
+fn nonce(dir: &Path) -> Result<[u8; 32], IdentityError> {
+    let path = dir.join(NONCE_FILE);
+    let io = |source| IdentityError::Io { path: path.clone(), source };
+    if let Some(nonce) = std::fs::read_to_string(&path).ok().and_then(|text| codec::from_hex(text.trim())) {
+        return Ok(nonce);
+    }
+    let nonce = rng::array::<32>().map_err(io)?;
+    data_dir::write_whole(&path, codec::hex(&nonce).as_bytes()).map_err(io)?;
+    Ok(nonce)
+}
+
+/// It opens nothing more: whoever gets a copy of this directory is not taken for this node by it.
+pub fn forget_join_request(dir: &Path) {
+    if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "what this machine knocked with could not be removed");
+    }
+}
+
+/// The nodes that are where a token leads, each with its address. Whoever does not answer soon is left out.
+pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
+    let ask = |seed: &String| {
+        let seed = seed.clone();
+        async move {
+            let node = guest::identify(&seed, token.authority, PEER_DIAL_TIMEOUT).await;
+            node.ok().map(|node| (node, seed))
+        }
+    };
+    join_all(token.seeds.iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+async fn knock_everywhere(token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
+    let deadline = time::mono() + JOIN_PATIENCE;
+    loop {
+        let mut last = JoinError::Unreachable("it names none".to_owned(), String::new());
+        for seed in &token.seeds {
+            match knock_at(seed, token, knock).await {
+                Err(error @ JoinError::Unreachable(..)) => last = error,
+                other => return other,
+            }
+        }
+        if time::mono() >= deadline {
+            return Err(last);
+        }
+        tracing::info!(reason = %last, "nobody lets this machine in yet; it knocks again");
+        tokio::time::sleep(KNOCK_REST).await;
+    }
+}
+
+async fn knock_at(seed: &str, token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
+    let answer = guest::ask(seed, token.authority, knock, KNOCK_TIMEOUT).await;
+    let bytes = answer.map_err(|error| match error {
+        guest::AskError::Refused { .. } => JoinError::Refused(error.to_string()),
+        guest::AskError::Unreachable { .. } | guest::AskError::Busy { .. } | guest::AskError::Failed { .. } => {
+            JoinError::Unreachable(error.to_string(), seed.to_owned())
+        }
+    })?;
+    match JoinResponse::decode(&bytes) {
+        Ok(JoinResponse::Admitted(admitted)) => Ok(*admitted),
+        Ok(JoinResponse::Refused(reason)) => Err(JoinError::Refused(reason)),
+        Ok(JoinResponse::Later(reason)) => Err(JoinError::Unreachable(reason, seed.to_owned())),
+        Err(_unreadable) => Err(JoinError::NotUnderstood(seed.to_owned())),
+    }
+}
+
+/// Answered while this node is still opening.
+#[must_use]
+pub fn not_yet() -> Vec<u8> {
+    JoinResponse::Later("the node is still starting".to_owned()).encode()
+}
+
+/// As many addresses as a token holds: of each node its first, then of each its second.
+fn spread(neighbours: &[Neighbour]) -> Vec<String> {
+    let nth = |at: usize| neighbours.iter().filter_map(move |neighbour| neighbour.addresses.get(at).cloned());
+    (0..NODE_ADDRESSES_MAX).flat_map(nth).take(NODE_ADDRESSES_MAX).collect()
+}
+
+/// An invite as it is shown, once.
+pub struct Invitation {
+    pub id: u64,
+    pub token: String,
+    /// Wall milliseconds after which it opens nothing.
+    pub expires_ms: u64,
+    /// Where a machine will knock.
+    pub seeds: Vec<String>,
+    /// The line for the new machine, which then serves devices as this one does.
+    pub command: String,
+    /// Who will reach it there, as a sentence.
+    pub devices: String,
+}
+
+/// The line for a new machine that is to listen there, and who reaches it then.
+fn line(token: &str, listen: &[Listen], is_packaged: bool) -> (String, String) {
+    let words: String = match listen {
+        [one] if one.to_string() == listen::EVERYWHERE => String::new(),
+        some => some.iter().map(|url| format!(" --listen {url}")).collect(),
+    };
+    let ports: Vec<String> = listen.iter().map(|url| url.address.port().to_string()).collect();
+    let devices = if ports.is_empty() {
+        format!(
+            "the new machine listens on loopback only, as this one does: devices on other machines cannot reach it; for them \
+             add `--listen {}` to the line",
+            listen::EVERYWHERE
+        )
+    } else {
+        format!("devices and browsers reach the new machine at TCP {}", ports.join(", "))
+    };
+    // Several on one machine are no services. A new machine gets its program as this one did: by package or download.
+    let install = if is_packaged { "ringfort install" } else { "./ringfort install" };
+    let command = if listen.is_empty() { "ringfort run" } else { install };
+    (format!("{command} --join {token}{words}"), devices)
+}
+
+/// Invites and admits new nodes.
+pub struct Joins {
+    addresses: Arc<Addresses>,
+    authority: Arc<Authority>,
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    ring: Arc<Ring>,
+}
+
+impl Joins {
+    pub fn new(runtime: &Runtime, ring: Arc<Ring>) -> Self {
+        Self {
+            addresses: runtime.addresses.clone(),
+            authority: runtime.authority.clone(),
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            ring,
+        }
+    }
+
+    /// Who is in the cluster, and where.
+    #[must_use]
+    pub(crate) fn neighbours(&self) -> Vec<Neighbour> {
+        let state = self.control.state();
+        let there = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
+        there.map(|(id, member)| Neighbour { node: *id, addresses: member.addresses.clone() }).collect()
+    }
+
+    /// Where nodes of this cluster are reached. One that has just begun says so in a moment.
+    async fn seeds(&self) -> Vec<String> {
+        let deadline = time::mono() + SEEDS_PATIENCE;
+        let mut moved = self.control.moved();
+        loop {
+            let seeds = spread(&self.neighbours());
+            let left = deadline.saturating_duration_since(time::mono());
+            if !seeds.is_empty() || left.is_zero() {
+                return seeds;
+            }
+            let _late = tokio::time::timeout(left, moved.changed()).await;
+        }
+    }
+
+    /// Makes an invite for one machine, perhaps one that takes the places of another.
+    ///
+    /// # Errors
+    /// [`NodeError`]; also where the control group could not do without the other.
+    pub async fn invite(
+        &self,
+        caller: &Caller,
+        ttl: Duration,
+        replaces: Option<&str>,
+        gone_for_good: bool,
+    ) -> Result<Invitation, NodeError> {
+        let replaces = replaces.map(|which| self.control.node_named(which)).transpose()?;
+        if let Some(old) = replaces {
+            self.ring.check_replaceable(old, gone_for_good)?;
+            self.ring.check_voters(old)?;
+        }
+        let seeds = self.seeds().await;
+        if seeds.is_empty() {
+            let reason = "no node of this cluster listens to others; start it with --peer-listen ADDRESS:PORT";
+            return Err(NodeError::Unsuitable(format!("{reason}; nothing was changed")));
+        }
+        let no_entropy = |source| NodeError::Io { doing: "asking for randomness", source };
+        let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
+        let made_ms = time::wall_ms();
+        let expires_ms = made_ms.saturating_add(time::millis(ttl));
+        let invite = Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces, used_by: None };
+        let id = self.invites().add(caller, invite).await?;
+        let authority = self.authority.sha256;
+        let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
+        let (command, devices) = line(&token, &listen::everywhere(self.addresses.listening()), program::is_packaged());
+        Ok(Invitation { id, token, expires_ms, seeds, command, devices })
+    }
+
+    /// The cluster's invites.
+    #[must_use]
+    pub fn invites(&self) -> Invites<'_> {
+        Invites::new(&self.control.group)
+    }
+
+    /// Answers a knock.
+    pub async fn let_in(&self, from: SocketAddr, bytes: &[u8]) -> Vec<u8> {
+        let welcome = match JoinRequest::decode(bytes) {
+            Ok(knock) => self.admit(from, knock).await,
+            Err(_unreadable) => JoinResponse::Refused("this is no request to join that this release knows".to_owned()),
+        };
+        welcome.encode()
+    }
+
+    async fn admit(&self, from: SocketAddr, knock: JoinRequest) -> JoinResponse {
+        let JoinRequest { secret, nonce, name, zone, weight, addresses, url, release } = knock;
+        let admission = Admission {
+            secret_hash: invite::secret_hash(&Redacted::new(secret)),
+            key: checksum::sha256(&[&nonce]),
+            name: name.clone(),
+            zone,
+            weight,
+            addresses,
+            url,
+            release,
+            at_ms: time::wall_ms(),
+        };
+        let id = match self.propose(from, admission).await {
+            Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
+            Err(error @ NodeError::Control(Refused::Taken { .. })) => {
+                return JoinResponse::Refused(format!("{error}; start this machine with another --name"));
+            }
+            Err(error @ (NodeError::Control(_) | NodeError::NotFound { .. })) => {
+                return JoinResponse::Refused(error.to_string());
+            }
+            Ok(_) | Err(_) => return JoinResponse::Later("the cluster cannot take a decision now".to_owned()),
+        };
+        let dir = self.disk.dir().join("identity");
+        let given = match identity::give(&dir, self.cluster.who.cluster, id) {
+            Ok(given) => given,
+            Err(error) => {
+                tracing::error!(%error, "a certificate for a node that is to join could not be made");
+                return JoinResponse::Later("the node cannot make a certificate now".to_owned());
+            }
+        };
+        tracing::info!(node = %id, name, "a node was let in");
+        tracing::debug!(node = %id, %from, "where it came from");
+        JoinResponse::Admitted(Box::new(Admitted {
+            cluster: self.cluster.who.cluster,
+            node: id,
+            authority: given.authority,
+            authority_key: given.authority_key.reveal().clone(),
+            certificate: given.certificate,
+            key: given.key.reveal().clone(),
+            neighbours: self.neighbours(),
+        }))
+    }
+
+    async fn propose(&self, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
+        self.control.check_membership()?;
+        self.invites().check(&admission.secret_hash).await?;
+        let by =
+            By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
+        let command = Command::Cluster(Change::Admit(Box::new(admission)));
+        let what = command.in_words();
+        Ok(self.control.group.propose(Command::Ordered { by, what, command: Box::new(command) }).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{line, spread};
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::NODE_ADDRESSES_MAX;
+    use ringfort_base::listen;
+    use ringfort_proto::cluster::join::Neighbour;
+
+    #[test]
+    fn a_new_machine_serves_devices_as_the_one_that_invites() {
+        let of = |url: &str| line("TOKEN", &listen::everywhere(&[url.to_owned()]), false);
+        let packaged = line("TOKEN", &listen::everywhere(&[listen::EVERYWHERE.to_owned()]), true);
+        assert_eq!(packaged.0, "ringfort install --join TOKEN");
+        let (command, devices) = of("https://10.0.0.5:443");
+        assert_eq!(command, "./ringfort install --join TOKEN --listen https://0.0.0.0:443");
+        assert_eq!(of("https://10.0.0.5:7480").0, "./ringfort install --join TOKEN");
+        assert!(devices.contains("TCP 443"), "{devices}");
+        let (command, devices) = of("http://127.0.0.1:7481");
+        assert_eq!(command, "ringfort run --join TOKEN", "several on one machine");
+        assert!(devices.contains("cannot reach it") && devices.contains("--listen https://0.0.0.0:7480"), "{devices}");
+    }
+
+    #[test]
+    fn a_token_names_some_address_of_each_node_before_it_names_more_of_one() {
+        let of = |node: u64, count: u64| Neighbour {
+            node: NodeId(node),
+            addresses: (0..count).map(|at| format!("n{node}-{at}:7400")).collect(),
+        };
+        let seeds = spread(&[of(1, 5), of(2, 0), of(3, 5), of(4, 1)]);
+        assert_eq!(seeds.len(), NODE_ADDRESSES_MAX);
+        assert_eq!(seeds[..5], ["n1-0:7400", "n3-0:7400", "n4-0:7400", "n1-1:7400", "n3-1:7400"]);
+        assert_eq!(spread(&[of(1, 2)]), ["n1-0:7400", "n1-1:7400"]);
+    }
+}

@@ -1,0 +1,21 @@
+//! The cluster drivers run membership, joining, ring changes, handoff, repair and the durability check.
+//! `proto::cluster` makes their decisions.
+
+pub mod announce;
+pub mod durability;
+pub mod find;
+pub mod handoff;
+pub mod invites;
+pub mod join;
+pub mod last_words;
+pub mod links;
+pub mod locate;
+pub mod members;
+mod notices;
+pub mod peers;
+pub mod plan;
+pub mod redirect;
+pub mod repair;
+pub mod restart;
+pub mod ring;
+pub mod survival;

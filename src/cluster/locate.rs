@@ -1,0 +1,149 @@
+//! Shows the owners of a key and the state of each copy. It asks all owners at once, and names those that do not answer
+//! in time, with the reason. It shows no values and repairs nothing.
+
+use std::time::Duration;
+
+use futures_util::future;
+use serde::Serialize;
+
+use crate::ring::Ring;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::time;
+use ringfort_proto::cluster::ring;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::message::{Holding, Request, Response, ResponseFrame, Why, WireKey};
+use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
+use ringfort_runtime::error::NodeError;
+
+/// How long the owners of a key may take to say what they hold, all of them together: somebody waits for it at a terminal,
+/// and is to have the whole answer within two seconds.
+const WHERE_BUDGET: Duration = Duration::from_millis(1500);
+
+/// Where a key is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct KeyLocation {
+    /// The first 64 bits of the SHA-256 over the bucket's number and the key: the first eight are the partition.
+    pub hash: String,
+    pub partition: PartitionId,
+    /// Since which version of the layout this partition's rules are what they are.
+    pub epoch: u64,
+    /// `settled`, `both` while new owners are written to, `read_next` while they are read as well.
+    pub phase: &'static str,
+    /// In order of preference, those who come behind those who are.
+    pub owners: Vec<OwnerView>,
+}
+
+/// One owner, and what it holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct OwnerView {
+    pub node: NodeId,
+    pub name: String,
+    /// In which lists: `now`, `next`.
+    pub lists: Vec<&'static str>,
+    /// Whether it is synced in all of them: only then it counts in reads.
+    pub synced: bool,
+    pub holds: Option<Held>,
+    /// Why that is not known.
+    pub why: Option<&'static str>,
+    /// Whether this node still has to tell it of a write of this key, or of its partition, that it missed.
+    pub hint_pending: bool,
+}
+
+/// What is held, in short.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Held {
+    /// A digest of the causal context and the values' writes; null where nothing is held. Those who show the same hold the
+    /// same.
+    pub context: Option<String>,
+    /// Bytes of the values.
+    pub size: u64,
+    /// How many values can be read: 0 of a key that was deleted or has expired, several where siblings are.
+    pub values: u32,
+}
+
+/// How far a partition's transition has come.
+#[must_use]
+pub fn phase_of(assignment: &Assignment) -> &'static str {
+    match &assignment.next {
+        None => "settled",
+        Some(next) if next.reads.is_none() => "both",
+        Some(_) => "read_next",
+    }
+}
+
+impl Ring {
+    /// Where a key is and what each owner holds of it.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
+        let view = self.control.view_with(bucket).await?;
+        let bucket = view.named(bucket)?;
+        let place = IndexKey::new(bucket.id, key);
+        let assignment = view.assignment(place.partition());
+        let owners =
+            assignment.write_owners(bucket.numbers).map(|owner| self.owner_view(&view, bucket.numbers, owner, &place));
+        Ok(KeyLocation {
+            hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
+            partition: place.partition(),
+            epoch: assignment.epoch,
+            phase: phase_of(assignment),
+            owners: future::join_all(owners).await,
+        })
+    }
+
+    async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, place: &IndexKey) -> OwnerView {
+        let assignment = view.assignment(place.partition());
+        // A list may be longer than what the bucket counts.
+        let counted: Vec<bool> = assignment.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
+        let lists = assignment.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
+        let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
+        let held = if owner == self.cluster.who.node {
+            // A node that is behind its own word does not know yet what it owns.
+            if self.cluster.is_serving() { in_words(self.replica.holding(place)) } else { Err(NOT_READY) }
+        } else {
+            self.ask_what_is_held(view, owner, place).await
+        };
+        OwnerView {
+            node: owner,
+            name: view.state.members.get(&owner).map(|member| member.name.clone()).unwrap_or_default(),
+            lists: lists.iter().map(|(name, _)| *name).collect(),
+            synced: lists.iter().all(|(_, synced)| *synced),
+            why: held.as_ref().err().copied(),
+            holds: held.ok(),
+            hint_pending: self.cluster.hints.is_pending(owner, place),
+        }
+    }
+
+    async fn ask_what_is_held(&self, view: &View, owner: NodeId, place: &IndexKey) -> Result<Held, &'static str> {
+        let request = Request::Where { place: WireKey::from(place) };
+        let body = self.keys.question(view, place.partition(), time::millis(WHERE_BUDGET), request);
+        let answer =
+            tokio::time::timeout(WHERE_BUDGET, self.cluster.ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
+        match answer.unwrap_or(Err(NotAnswered::Silent)) {
+            Ok(ResponseFrame { response: Response::Where(holding), .. }) => in_words(holding),
+            Ok(ResponseFrame { response: Response::Refused(Why::Stale), .. }) => {
+                Err("it knows of a newer layout; ask again")
+            }
+            Ok(ResponseFrame { response: Response::Refused(Why::NotOwner), .. }) => {
+                Err("it does not take itself for an owner")
+            }
+            Ok(ResponseFrame { response: Response::Refused(Why::NotYet | Why::BelowFloor), .. }) => Err(NOT_READY),
+            Ok(_) => Err("its answer is not understood"),
+            Err(NotAnswered::NotSent) => Err("there is no connection to it"),
+            Err(NotAnswered::Silent) => Err("it did not answer in time"),
+        }
+    }
+}
+
+const NOT_READY: &str = "it is not ready, or does not know the layout yet";
+
+fn in_words(holding: Holding) -> Result<Held, &'static str> {
+    match holding {
+        Holding::Nothing => Ok(Held { context: None, size: 0, values: 0 }),
+        Holding::Object { digest, size, values } => Ok(Held { context: Some(format!("{digest:016x}")), size, values }),
+        Holding::Damaged => Err("what it holds is damaged"),
+    }
+}

@@ -1,0 +1,514 @@
+//! Drives the failure detector `proto::cluster::member` and builds the member list for display. It also keeps the lanes
+//! in step with the admitted nodes, and has the control group choose its voters.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use crate::durability::Durability;
+use crate::last_words::Ends;
+use crate::links::Reach;
+use crate::peers::{GossipMessage, Way};
+use crate::repair::nodes::digest_of_members;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
+use ringfort_base::{listen, release, time};
+use ringfort_net::peer::Peers;
+use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_net::wire::Lane;
+use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
+use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
+use ringfort_proto::cluster::member::{Effect, Membership as Detector, Setup, message};
+use ringfort_proto::control::members::{Member, MemberState};
+use ringfort_proto::control::voters::Candidate;
+use ringfort_proto::diagnostics::alarm::judge::Lateness;
+use ringfort_runtime::addresses::Addresses;
+use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::status::LoadReport;
+use ringfort_runtime::cluster::status::{Sight, drain_of};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::drill::spare;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::{Runtime, worker};
+
+/// Changes in how another node is seen that are remembered for each: the story of one bad night.
+const TURNS_KEPT: usize = 16;
+
+/// A node as people see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MemberView {
+    pub id: NodeId,
+    pub name: String,
+    pub zone: String,
+    pub weight: u32,
+    /// `up`, `suspect`, `down`, `leaving` or `gone`.
+    pub state: &'static str,
+    /// How far its part in the cluster goes: `joining`, `member`, `leaving`, `removed`.
+    pub part: MemberState,
+    /// `yes`, `draining`, `recovering` or `no`.
+    pub serving: &'static str,
+    /// First light: whether it is reached by its lanes.
+    pub link: &'static str,
+    pub release: String,
+    /// When this node noticed that state, so never before this node's own start. Gossip carries no uptime.
+    pub since: String,
+    pub reason: String,
+    /// Where other nodes reach it.
+    pub addresses: Vec<String>,
+    pub url: Option<String>,
+    /// It listens on loopback only: devices on other machines cannot reach it.
+    pub loopback_only: bool,
+    /// Whether it votes in the control group.
+    pub voter: bool,
+    /// Devices are asked to go elsewhere.
+    pub drain: Option<DrainView>,
+    /// What it said of how it does; null where it never did.
+    pub figures: Option<FiguresView>,
+    /// It owns nothing before there is a third machine, as `reason` says.
+    #[serde(skip)]
+    pub waits: bool,
+}
+
+/// How a node does, as it says itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct FiguresView {
+    /// Per cent of its machine's processors that are in use.
+    pub load: u8,
+    /// Requests a second that it answered in the last minute.
+    pub requests_per_s: u32,
+    /// Free bytes of its disk.
+    pub disk_free: u64,
+    /// All bytes of its disk.
+    pub disk_total: u64,
+    /// Bytes that it stores.
+    pub stored: u64,
+}
+
+/// Why devices are asked to go elsewhere, and how long.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct DrainView {
+    /// For people.
+    pub reason: String,
+    /// When it ends by itself.
+    pub until: Option<String>,
+}
+
+/// Knows which nodes are up, and where they are.
+pub struct Membership {
+    pub(crate) addresses: Arc<Addresses>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) closing: Stopping,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) stopping: Stopping,
+    pub(crate) durability: Arc<Durability>,
+    pub(crate) ends: Arc<Ends>,
+    pub reach: Reach,
+    /// How each other node's status changed, the latest last.
+    pub(crate) past: Mutex<BTreeMap<NodeId, VecDeque<Turn>>>,
+    /// Ids that two machines use, and when that was last seen.
+    pub(crate) twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
+    /// The addresses that this node announces.
+    pub(crate) said_at: Mutex<Vec<String>>,
+    pub(crate) lateness: Mutex<Lateness>,
+}
+
+impl Membership {
+    pub fn new(runtime: &Runtime, durability: Arc<Durability>, ends: Arc<Ends>) -> Self {
+        Self {
+            addresses: runtime.addresses.clone(),
+            authority: runtime.authority.clone(),
+            closing: runtime.closing.clone(),
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            durability,
+            ends,
+            reach: Reach::default(),
+            past: Mutex::default(),
+            twins: Mutex::default(),
+            said_at: Mutex::default(),
+            lateness: Mutex::default(),
+        }
+    }
+
+    /// Keeps the membership until the node stops.
+    pub async fn run(self: Arc<Self>, way: Way) {
+        // Nobody is met; a task that is over would look as if it had failed.
+        let Way { peers: Some(peers), gossip, .. } = way else { return self.closing.begun().await };
+        let start = self.cluster.marks.read(|marks| marks.starts);
+        let setup = Setup {
+            cluster: self.cluster.who.cluster,
+            node: self.cluster.who.node,
+            start,
+            seed: ringfort_runtime::cluster::view::draw(),
+        };
+        let keeper = Keeper {
+            detector: Detector::new(setup, now_ms()),
+            news: News::default(),
+            membership: self,
+            peers,
+            links: BTreeMap::new(),
+            beat: time::mono(),
+            chores: None,
+            stopping: false,
+        };
+        keeper.run(gossip).await;
+    }
+
+    /// How a node came to be as it is seen, latest first, as far as this node saw it.
+    #[must_use]
+    pub fn past_of(&self, node: NodeId) -> Vec<PastView> {
+        let past = self.past.lock();
+        let turns = past.get(&node).into_iter().flatten().rev();
+        turns
+            .map(|turn| PastView {
+                state: status_in_words(turn.status),
+                reason: turn.reason.in_words(),
+                since: time::rfc3339(turn.at_ms),
+            })
+            .collect()
+    }
+
+    /// How often it was suspected of late.
+    pub fn doubts(&self, node: NodeId) -> usize {
+        let since_ms = time::wall_ms().saturating_sub(time::millis(FLAPS_WINDOW));
+        let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at_ms >= since_ms;
+        self.past.lock().get(&node).into_iter().flatten().filter(is_doubt).count()
+    }
+
+    /// All nodes that are not removed, in order.
+    #[must_use]
+    pub fn list(&self) -> Vec<MemberView> {
+        let (state, sight) = (self.control.state(), self.cluster.sight());
+        let voters = self.control.group.voters();
+        let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        there.map(|(id, member)| self.member_view(*id, member, sight.get(id), voters.contains(id))).collect()
+    }
+
+    fn member_view(&self, id: NodeId, member: &Member, seen: Option<&PeerState>, voter: bool) -> MemberView {
+        let me = id == self.cluster.who.node;
+        let news = seen.and_then(|seen| seen.news.clone());
+        let figures = if me { Some(self.cluster.own_load()) } else { news.as_ref().map(LoadReport::of) };
+        let wall = |since_ms: u64| time::rfc3339(time::wall_ms().saturating_sub(now_ms().saturating_sub(since_ms)));
+        let (state, since, reason) = match seen {
+            _ if me => {
+                ("up", time::rfc3339(time::wall_ms().saturating_sub(self.uptime_ms())), "it answers you".to_owned())
+            }
+            Some(seen) => (status_in_words(seen.status), wall(seen.since_ms), self.ends.why_down(id, seen)),
+            None => ("down", time::rfc3339(member.admitted_ms), "it was not heard yet".to_owned()),
+        };
+        let waits = (state == "up" && member.state == MemberState::Joining).then(|| self.waits_beside(id)).flatten();
+        let (waits, reason) = (waits.is_some(), waits.unwrap_or(reason));
+        MemberView {
+            id,
+            name: member.name.clone(),
+            zone: member.zone.clone(),
+            weight: member.weight,
+            state,
+            part: member.state,
+            serving: serving_in_words(if me { self.serving() } else { seen.map_or(Serving::No, serving_of) }),
+            link: match seen.map(|seen| seen.link) {
+                _ if me => "good",
+                Some(Link::Good) => "good",
+                Some(Link::Broken) => "broken",
+                Some(Link::Unknown) | None => "unknown",
+            },
+            release: news.map_or_else(|| member.release.clone(), |news| news.release),
+            since,
+            reason,
+            addresses: member.addresses.clone(),
+            url: member.url.clone(),
+            loopback_only: member.url.as_deref().is_some_and(listen::is_loopback),
+            voter,
+            drain: drain_of(member)
+                .map(|drain| DrainView { reason: drain.reason, until: drain.until_ms.map(time::rfc3339) }),
+            figures: figures.map(|told| FiguresView {
+                load: told.load,
+                requests_per_s: told.requests_per_s,
+                disk_free: told.disk.free,
+                disk_total: told.disk.total,
+                stored: told.disk.stored,
+            }),
+            waits,
+        }
+    }
+
+    /// Why a second node stays as it came: two owners would survive no more than one.
+    fn waits_beside(&self, node: NodeId) -> Option<String> {
+        let state = self.control.state();
+        let owner = state.only_owner_beside(node)?;
+        Some(format!("waits for a third machine; until then {} alone holds the data", owner.name))
+    }
+
+    fn serving(&self) -> Serving {
+        if self.cluster.sends_away() {
+            Serving::Draining
+        } else if self.cluster.is_serving() {
+            Serving::Yes
+        } else {
+            Serving::Recovering
+        }
+    }
+
+    fn uptime_ms(&self) -> u64 {
+        time::millis(self.cluster.started.elapsed())
+    }
+
+    /// For what percent of the last seconds this node's timers ran late, and the longest delay in milliseconds.
+    pub fn lateness(&self) -> (u64, u64) {
+        self.lateness.lock().late()
+    }
+}
+
+impl Subsystem for Membership {
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("members", async { json!({ "members": self.list() }) }))
+    }
+}
+
+/// How a node was seen, from some instant on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PastView {
+    /// `up`, `suspect`, `down`, `leaving` or `gone`.
+    pub state: &'static str,
+    /// Why, as half a sentence behind its name.
+    pub reason: &'static str,
+    pub since: String,
+}
+
+/// The same as kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Turn {
+    status: Status,
+    reason: Reason,
+    /// Wall milliseconds.
+    at_ms: u64,
+}
+
+fn status_in_words(status: Status) -> &'static str {
+    match status {
+        Status::Up => "up",
+        Status::Suspect => "suspect",
+        Status::Down => "down",
+        Status::Leaving => "leaving",
+        Status::Gone => "gone",
+    }
+}
+
+/// A `state` of the API as people read it. There `leaving` means that the machine announced its stop, but people take the word
+/// for a machine that is taken out of the cluster.
+#[must_use]
+pub fn state_for_people(state: &str) -> &str {
+    match state {
+        "leaving" | "gone" => "stopped",
+        other => other,
+    }
+}
+
+/// What another one says of it, as long as it is there: of one that is not it was true once.
+fn serving_of(seen: &PeerState) -> Serving {
+    match seen.status {
+        Status::Up | Status::Suspect => seen.news.as_ref().map_or(Serving::No, |news| news.serving),
+        // Who leaves says goodbye when it has stopped to serve.
+        Status::Down | Status::Leaving | Status::Gone => Serving::No,
+    }
+}
+
+fn serving_in_words(serving: Serving) -> &'static str {
+    match serving {
+        Serving::Yes => "yes",
+        Serving::Draining => "draining",
+        Serving::Recovering => "recovering",
+        Serving::No => "no",
+    }
+}
+
+struct Keeper {
+    membership: Arc<Membership>,
+    peers: Peers,
+    detector: Detector,
+    /// As it was last gathered.
+    news: News,
+    links: BTreeMap<NodeId, Link>,
+    /// When this task was last seen to run.
+    beat: Instant,
+    chores: Option<tokio::task::JoinHandle<()>>,
+    stopping: bool,
+}
+
+impl Keeper {
+    async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
+        let (mut moved, mut changes) = (self.membership.control.moved(), self.peers.changes());
+        let mut tick = tokio::time::interval(MEMBERS_TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        self.follow();
+        loop {
+            self.send();
+            let timer = self
+                .detector
+                .poll_timeout()
+                .map_or(MEMBERS_TICK, |at| Duration::from_millis(at.saturating_sub(now_ms())));
+            tokio::select! {
+                biased;
+                () = self.membership.stopping.begun(), if !self.stopping => {
+                    self.stopping = true;
+                    self.detector.leave(Goodbye::Restart, now_ms());
+                }
+                Some((from, bytes)) = gossip.recv() => {
+                    let (stamp, bytes) = message::stamped(&bytes);
+                    self.membership.cluster.hear_stamp(stamp);
+                    if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms()) {
+                        tracing::debug!(%from, ?ignored, "gossip was not taken");
+                    }
+                    if let Some(standing) = self.detector.news_of(from).and_then(|news| news.standing) {
+                        self.membership.cluster.note_durable_positions(from, standing);
+                    }
+                }
+                () = tokio::time::sleep(timer) => self.detector.handle_timeout(now_ms()),
+                Ok(()) = moved.changed() => self.follow(),
+                Ok(()) = changes.changed() => self.look_at_links(),
+                _at = tick.tick() => self.every_tick(),
+                () = self.membership.closing.begun(), if self.stopping => return,
+            }
+            self.show();
+        }
+    }
+
+    fn send(&mut self) {
+        while let Some(Effect::Send { to, bytes }) = self.detector.poll_effect() {
+            // What is lost is said again.
+            let _lost = self.peers.send(to, Lane::Gossip, &message::stamp(self.membership.cluster.stamp(), &bytes));
+        }
+    }
+
+    /// Those who are admitted are let in, called and watched; no others.
+    fn follow(&mut self) {
+        let state = self.membership.control.view().state.clone();
+        let me = self.membership.cluster.who.node;
+        let there: BTreeMap<NodeId, &Member> = state
+            .members
+            .iter()
+            .filter(|(id, _)| **id != me && state.member(**id).is_some())
+            .map(|(id, member)| (*id, member))
+            .collect();
+        for (id, member) in &there {
+            self.peers.know(*id, member.addresses.clone());
+            self.detector.know(*id, now_ms());
+        }
+        self.let_go();
+        self.look_at_links();
+    }
+
+    /// Whoever is not heard of yet may be the one from whom the newer state comes.
+    fn let_go(&mut self) {
+        let state = self.membership.control.view().state.clone();
+        for gone in self.peers.known().into_iter().filter(|id| state.is_gone(*id)) {
+            self.detector.forget(gone, now_ms());
+            // As long as it votes it may be the one from whom this node hears that others do.
+            if !self.membership.control.group.votes(gone) {
+                self.peers.forget(gone);
+            }
+        }
+    }
+
+    fn look_at_links(&mut self) {
+        for link in self.peers.links() {
+            let now = self.membership.reach.note(&link);
+            if self.links.insert(link.node, now) != Some(now) {
+                self.detector.link(link.node, now, now_ms());
+            }
+        }
+    }
+
+    fn every_tick(&mut self) {
+        // Who votes is no part of the state that is followed.
+        self.let_go();
+        self.peers.left(self.membership.left());
+        let now = time::mono();
+        let lag = now.saturating_duration_since(self.beat).saturating_sub(MEMBERS_TICK);
+        self.beat = now;
+        self.detector.health(time::millis(lag), now_ms());
+        self.membership.lateness.lock().look(time::millis(MEMBERS_TICK), time::millis(lag));
+        let (view, figures) = (self.membership.control.view(), self.membership.cluster.own_load());
+        let news = News {
+            serving: self.membership.serving(),
+            release: release::own().to_owned(),
+            layout: view.state.layout.version,
+            applied: view.index,
+            load: figures.load,
+            requests_per_s: figures.requests_per_s,
+            disk: figures.disk,
+            handoff: figures.handoff,
+            standing: self.membership.durability.durable_positions(),
+            wall_ms: figures.wall_ms,
+            alarms: self.membership.cluster.own_alarms(),
+            // Whom it sees changes sooner than the rest, and the others compare it with what they see.
+            digests: figures.digests.map(|digests| Digests {
+                members: digest_of_members(&view.state, &self.membership.cluster.live()),
+                ..digests
+            }),
+        };
+        if news != self.news {
+            // Others count the clock on from the arrival of each change, and the figures may be seconds old.
+            self.detector.tell(News { wall_ms: time::wall_ms(), ..news.clone() }, now_ms());
+            self.news = news;
+        }
+        self.do_chores();
+    }
+
+    /// What takes its time: who votes.
+    fn do_chores(&mut self) {
+        if self.stopping
+            || spare::skips_voter_changes()
+            || self.chores.as_ref().is_some_and(|chores| !chores.is_finished())
+        {
+            return;
+        }
+        let membership = self.membership.clone();
+        self.chores = Some(worker::spawn("members, now and then", async move {
+            let state = membership.control.state();
+            let candidate = |member: &Member| Candidate {
+                zone: member.zone.clone(),
+                leaving: member.state == MemberState::Leaving,
+            };
+            let members = state.members.iter().filter(|(id, _)| state.member(**id).is_some());
+            let members = members.map(|(id, member)| (*id, candidate(member))).collect();
+            if let Err(reason) = membership.control.group.reconcile(&members, &membership.cluster.live()).await {
+                tracing::debug!(reason, "the control group could not be changed yet");
+            }
+        }));
+    }
+
+    /// Shows what is seen, where it changed.
+    fn show(&mut self) {
+        let sight: Sight = self.detector.view().map(|(node, seen)| (node, seen.clone())).collect();
+        self.remember(&sight);
+        self.membership.cluster.publish_sight(sight);
+    }
+
+    /// Notes who is seen differently now.
+    fn remember(&self, sight: &Sight) {
+        let shown = self.membership.cluster.sight();
+        let mut past = self.membership.past.lock();
+        past.retain(|node, _| sight.contains_key(node));
+        for (node, seen) in sight {
+            if shown.get(node).is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason)) {
+                continue;
+            }
+            let turns = past.entry(*node).or_default();
+            if turns.len() >= TURNS_KEPT {
+                turns.pop_front();
+            }
+            turns.push_back(Turn { status: seen.status, reason: seen.reason, at_ms: time::wall_ms() });
+        }
+    }
+}

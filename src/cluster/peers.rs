@@ -1,0 +1,144 @@
+//! Lets the control group and the subsystems send over the connections to other nodes. It also tracks duplicate nodes.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use crate::members::Membership;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_control::lane::{Call, LaneError, RaftLane};
+use ringfort_net::peer::round_trips::Pings;
+use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_net::peer::{CallError, Peers};
+use ringfort_net::wire;
+use ringfort_proto::message::Vouched;
+use ringfort_runtime::cluster::view::{NotAnswered, Waiting, Wire};
+use ringfort_runtime::cluster::{Cluster, view};
+
+/// How long an alarm stands after the second of two machines with one number was last heard: it tries far more often.
+const TWIN_ALARM: Duration = Duration::from_secs(120);
+/// What came by the lane for gossip.
+pub type GossipMessage = (NodeId, Vec<u8>);
+
+impl Membership {
+    /// There are two of a node. False where that is known.
+    pub fn note_twin(&self, twin: DuplicateNode) -> bool {
+        let node = match &twin {
+            DuplicateNode::Refused { node, .. } => *node,
+            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.cluster.who.node,
+        };
+        let mut twins = self.twins.lock();
+        let before = twins.insert(node, (time::mono(), twin));
+        before.is_none_or(|(seen, _)| seen.elapsed() > TWIN_ALARM)
+    }
+
+    /// Nodes of which there are two, as seen lately.
+    pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
+        let twins = self.twins.lock();
+        let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);
+        lately.map(|(node, (_, twin))| (*node, twin.clone())).collect()
+    }
+}
+
+/// The lanes as the node and the control group see them.
+pub struct Lanes {
+    /// None where this node listens to no others.
+    pub peers: Option<Peers>,
+    /// Learns from each answer of the control group how far the sender's journals are durable. Set once the node is open.
+    pub cluster: OnceLock<Arc<Cluster>>,
+}
+
+impl Lanes {
+    pub fn new(peers: Option<Peers>) -> Self {
+        Self { peers, cluster: OnceLock::new() }
+    }
+}
+
+impl Wire for Lanes {
+    fn ask(
+        &self,
+        to: NodeId,
+        lane: view::Lane,
+        body: &[u8],
+        within: Duration,
+    ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
+        let Some(peers) = &self.peers else { return Box::pin(std::future::ready(Err(NotAnswered::NotSent))) };
+        let lane = match lane {
+            view::Lane::Requests => wire::Lane::Requests,
+            view::Lane::Bulk => wire::Lane::Bulk,
+        };
+        let answer = peers.call(to, lane, body, within);
+        Box::pin(async move {
+            answer.await.map_err(|error| match error {
+                CallError::NotSent(_) | CallError::Busy => NotAnswered::NotSent,
+                CallError::Lost | CallError::TimedOut | CallError::Failed => NotAnswered::Silent,
+            })
+        })
+    }
+
+    fn say(&self, to: NodeId, body: Vec<u8>) {
+        if let Some(peers) = &self.peers {
+            // Whoever waits for it asks again.
+            let _lost = peers.send(to, wire::Lane::Requests, &body);
+        }
+    }
+
+    fn look_for(&self, node: NodeId, addresses: Vec<String>) {
+        if let Some(peers) = &self.peers {
+            peers.know(node, addresses);
+        }
+    }
+
+    fn find(&self, node: NodeId, address: String) {
+        if let Some(peers) = &self.peers {
+            peers.find(node, address);
+        }
+    }
+
+    fn reaches_at(&self, node: NodeId) -> Option<String> {
+        self.peers.as_ref()?.reaches_at(node).map(|address| address.to_string())
+    }
+
+    fn round_trip(&self, to: NodeId) -> Option<Duration> {
+        self.peers.as_ref()?.round_trip(to)
+    }
+
+    fn pings(&self, to: NodeId) -> Pings {
+        self.peers.as_ref().map(|peers| peers.pings(to)).unwrap_or_default()
+    }
+
+    fn heard_ago(&self, from: NodeId) -> Option<Duration> {
+        self.peers.as_ref()?.heard_ago(from)
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        self.peers.as_ref().map_or(0, Peers::waiting_bytes)
+    }
+}
+
+impl RaftLane for Lanes {
+    fn call(&self, to: NodeId, body: Vec<u8>, within: Duration) -> Call<'_> {
+        let Some(peers) = &self.peers else { return Box::pin(std::future::ready(Err(LaneError::NotSent))) };
+        let answer = peers.call(to, wire::Lane::Control, &body, within);
+        Box::pin(async move {
+            let answer = answer.await.map_err(|error| match error {
+                CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
+                CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
+            })?;
+            let Vouched { standing, body } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
+            if let Some((cluster, standing)) = self.cluster.get().zip(standing) {
+                cluster.note_durable_positions(to, standing);
+            }
+            Ok(body.0.to_vec())
+        })
+    }
+}
+
+/// The way of this node's process to others, with what has to be told once it is there.
+pub struct Way {
+    /// None where it listens to no others.
+    pub peers: Option<Peers>,
+    pub gossip: mpsc::Receiver<GossipMessage>,
+}

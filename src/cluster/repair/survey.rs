@@ -1,0 +1,221 @@
+//! Scans one partition at a time, to summarise it for comparisons and to find unreadable data. Partitions with new
+//! writes come first. The others are scanned once a day.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::repair::{Repair, count};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{REPAIR_OVERLAY_BYTES, SURVEY_BYTES_PER_SECOND, SURVEY_QUIET, SURVEY_TICK};
+use ringfort_base::time;
+use ringfort_kv::mint::memory;
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::{merkle, purge};
+use ringfort_proto::kv::bucket::BucketSize;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Content, Object};
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::journal::writer::Sequence;
+
+/// How often one is looked through that is written to all the time.
+const SURVEY_BUSY: Duration = Duration::from_secs(10);
+/// How often one that nobody writes to is read as a whole, so that damage on its disk is found before it is on two.
+const SURVEY_AGAIN: Duration = Duration::from_secs(24 * 3600);
+/// How long one that cannot be read to its end is left alone: damage does not pass by itself.
+const SURVEY_FAILED: Duration = Duration::from_secs(60);
+/// Bytes surveyed a second when there is no other owner to compare with: nobody waits for it.
+const SURVEY_BYTES_PER_SECOND_ALONE: u64 = 4 * 1024 * 1024;
+/// Bytes read at a time, between two rests.
+const SURVEY_PAGE_BYTES: u64 = 1024 * 1024;
+
+/// What was found in a partition.
+#[derive(Debug, Clone)]
+pub struct Survey {
+    /// Everything up to this record is in it.
+    pub(super) as_of: Sequence,
+    pub(super) at: Instant,
+    /// By bucket, sorted.
+    buckets: Vec<OfBucket>,
+    pub(super) keys: u64,
+    /// Their bytes, about.
+    pub(super) bytes: u64,
+    /// From when on some of them may go (`proto::cluster::purge`), by the steady clock.
+    pub(super) tombstones_from_ms: Option<u64>,
+}
+
+/// One bucket in a partition.
+#[derive(Debug, Clone, Copy)]
+struct OfBucket {
+    bucket: BucketId,
+    /// The root of its tree.
+    sum: u64,
+    size: BucketSize,
+}
+
+impl Survey {
+    fn begin(as_of: Sequence) -> Self {
+        Self { as_of, at: time::mono(), buckets: Vec::new(), keys: 0, bytes: 0, tombstones_from_ms: None }
+    }
+
+    /// In order: objects of a bucket follow each other.
+    fn add(&mut self, view: &View, place: &IndexKey, object: &Object, time: Time) -> u64 {
+        let entry = merkle::entry(place.as_bytes(), object.fingerprint());
+        let size = size_of_live(object);
+        match self.buckets.last_mut() {
+            Some(last) if last.bucket == place.bucket() => {
+                last.sum = last.sum.wrapping_add(entry);
+                last.size.add(size);
+            }
+            Some(_) | None => self.buckets.push(OfBucket { bucket: place.bucket(), sum: entry, size }),
+        }
+        self.keys += 1;
+        let memory = memory();
+        if let Some(in_ms) = purge::goes_in_ms(object, memory, time) {
+            let from_ms = memory.now_ms.saturating_add(in_ms.max(view.tombstone_kept_ms(place, object, time)));
+            self.tombstones_from_ms = Some(self.tombstones_from_ms.map_or(from_ms, |first| first.min(from_ms)));
+        }
+        let bytes = place.as_bytes().len() as u64 + size_of_values(object);
+        self.bytes += bytes;
+        bytes
+    }
+
+    /// The root of some buckets together.
+    pub(super) fn sum_of(&self, counts: impl Fn(BucketId) -> bool) -> u64 {
+        let counted = self.buckets.iter().filter(|one| counts(one.bucket));
+        counted.fold(0, |sum, one| sum.wrapping_add(one.sum))
+    }
+
+    /// What each bucket holds.
+    pub(super) fn sizes(&self) -> impl Iterator<Item = (BucketId, BucketSize)> {
+        self.buckets.iter().map(|one| (one.bucket, one.size))
+    }
+}
+
+fn size_of_live(object: &Object) -> BucketSize {
+    let mut size = BucketSize::default();
+    for (_, body) in object.siblings.iter().filter_map(|sibling| sibling.live(time::wall_ms())) {
+        (size.keys, size.bytes) = (1, size.bytes + body.0.len() as u64);
+    }
+    size
+}
+
+fn size_of_values(object: &Object) -> u64 {
+    let size = |content: &Content| match content {
+        Content::Value { body, .. } => body.0.len() as u64,
+        Content::Tombstone => 0,
+    };
+    object.siblings.iter().map(|sibling| size(&sibling.content)).sum()
+}
+
+/// When a partition was last seen to change, and when it could not be read.
+#[derive(Default)]
+struct LastChanges {
+    changes: BTreeMap<PartitionId, (Sequence, Instant)>,
+    failed: BTreeMap<PartitionId, Instant>,
+    /// When its survey was last seen to be current. A burst of writes after a long pause is not scanned while it lasts.
+    current: BTreeMap<PartitionId, Instant>,
+}
+
+impl LastChanges {
+    /// Whether a partition should be looked through now.
+    fn is_due(&mut self, repair: &Repair, partition: PartitionId, now: Instant) -> bool {
+        let changed = repair.store.changed(partition);
+        let last = self.changes.entry(partition).or_insert((changed, now));
+        if last.0 != changed {
+            *last = (changed, now);
+        }
+        let is_quiet = now.saturating_duration_since(last.1) >= SURVEY_QUIET;
+        if self.failed.get(&partition).is_some_and(|at| now.saturating_duration_since(*at) < SURVEY_FAILED) {
+            return false;
+        }
+        let surveys = repair.surveys.lock();
+        let Some(survey) = surveys.get(&partition) else { return true };
+        if survey.as_of >= changed {
+            self.current.insert(partition, now);
+            return now.saturating_duration_since(survey.at) >= SURVEY_AGAIN;
+        }
+        let outdated_since = self.current.get(&partition).map_or(survey.at, |at| survey.at.max(*at));
+        is_quiet || now.saturating_duration_since(outdated_since) >= SURVEY_BUSY
+    }
+}
+
+impl Repair {
+    /// Looks through this node's partitions until the node stops.
+    pub async fn run_surveys(self: Arc<Self>) {
+        let mut seen = LastChanges::default();
+        loop {
+            for partition in PartitionId::all() {
+                if self.stopping.has_begun() {
+                    return;
+                }
+                self.survey_if_due(&mut seen, partition).await;
+            }
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                () = tokio::time::sleep(SURVEY_TICK) => {}
+            }
+        }
+    }
+
+    async fn survey_if_due(self: &Arc<Self>, seen: &mut LastChanges, partition: PartitionId) {
+        if !self.cluster.is_serving() || !self.handoff.may_give(&self.control.view(), partition) {
+            self.surveys.lock().remove(&partition);
+            return;
+        }
+        if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES || !seen.is_due(self, partition, time::mono()) {
+            return;
+        }
+        match self.survey(partition).await {
+            Ok(survey) => {
+                seen.failed.remove(&partition);
+                count(&self.counts.surveyed, 1);
+                self.surveys.lock().insert(partition, survey);
+            }
+            Err(error) => {
+                tracing::warn!(%partition, %error, "a partition cannot be read to its end; it is not compared with others");
+                seen.failed.insert(partition, time::mono());
+                self.surveys.lock().remove(&partition);
+            }
+        }
+    }
+
+    /// Reads a partition from end to end, with rests.
+    async fn survey(self: &Arc<Self>, partition: PartitionId) -> Result<Survey, NodeError> {
+        // Whatever was durable by now will be in it; what is on its way makes it one of before.
+        let store = &self.store;
+        let mut survey = Survey::begin(store.changed(partition).min(store.journal().durable()));
+        let mut after = None;
+        loop {
+            let (began, repair) = (time::mono(), self.clone());
+            let page = worker::block("looking through a partition", move || {
+                repair.keys.wait_for_all_of_it()?;
+                let (mut bytes, mut last, time) = (0, None, repair.clock.time_to_remove());
+                let view = repair.control.view();
+                repair.store.scan_partition(partition, after.as_ref(), &mut |place, object| {
+                    bytes += survey.add(&view, place, &object, time);
+                    if bytes < SURVEY_PAGE_BYTES {
+                        return ControlFlow::Continue(());
+                    }
+                    last = Some(place.clone());
+                    ControlFlow::Break(())
+                })?;
+                Ok((survey, bytes, last))
+            });
+            let (so_far, bytes, last) = page.await?;
+            self.counts.surveyed_bytes.fetch_add(bytes, std::sync::atomic::Ordering::Relaxed);
+            let pace = if self.control.state().layout.nodes.len() > 1 {
+                SURVEY_BYTES_PER_SECOND
+            } else {
+                SURVEY_BYTES_PER_SECOND_ALONE
+            };
+            tokio::time::sleep(Duration::from_micros(bytes * 1_000_000 / pace).saturating_sub(began.elapsed())).await;
+            survey = so_far;
+            let Some(last) = last else { return Ok(survey) };
+            after = Some(last);
+        }
+    }
+}

@@ -1,0 +1,349 @@
+//! Drives `proto::cluster::purge` and answers the purge requests of peers. The first owner of a partition starts a
+//! purge. No fallback is needed, because all members must be up anyway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::handoff::give::Walk;
+use crate::repair::{Repair, count};
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
+use ringfort_base::time;
+use ringfort_kv::mint::memory;
+use ringfort_proto::cluster::purge;
+use ringfort_proto::cluster::purge::{Effect, Purge};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Stamp;
+use ringfort_proto::message::{Request, Response, Why, WireKey};
+use ringfort_runtime::cluster::view::{Lane, View, Waiting, now_ms};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::{Decision, StoreError};
+
+/// How often it is looked for tombstones that may go.
+const PURGE_TICK: Duration = Duration::from_secs(1);
+/// How long a partition is left alone after its tombstones went, or did not: some member is away, or some owner is behind.
+const PURGE_AGAIN: Duration = Duration::from_secs(10);
+/// Tombstones of one partition that all members are asked about at a time: with the longest keys 512 KiB.
+const TOMBSTONES_AT_ONCE: usize = 500;
+
+/// Keys with the fingerprints of their objects.
+type Tombstones = Vec<(IndexKey, u64)>;
+
+enum PurgeAnswer {
+    Agreed(NodeId, Vec<bool>),
+    Removed(NodeId),
+    Refused,
+    Silent,
+}
+
+impl Repair {
+    /// Lets tombstones go that nobody needs, until the node stops.
+    pub async fn run_purges(self: Arc<Self>) {
+        let mut not_before: BTreeMap<PartitionId, u64> = BTreeMap::new();
+        loop {
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                () = tokio::time::sleep(PURGE_TICK) => {}
+            }
+            for partition in PartitionId::all() {
+                let now = now_ms();
+                if self.stopping.has_begun() {
+                    return;
+                }
+                if not_before.get(&partition).is_none_or(|at| *at <= now) && self.has_tombstones(partition, now) {
+                    self.purge(partition).await;
+                    not_before.insert(partition, now_ms() + time::millis(PURGE_AGAIN));
+                }
+            }
+        }
+    }
+
+    fn has_tombstones(&self, partition: PartitionId, now: u64) -> bool {
+        let surveys = self.surveys.lock();
+        surveys.get(&partition).and_then(|survey| survey.tombstones_from_ms).is_some_and(|from| from <= now)
+    }
+
+    /// Whether the partition is one in which tombstones may go: at rest, all owners have all of it, and this node knows that
+    /// durably.
+    fn is_at_rest(&self, view: &View, partition: PartitionId) -> bool {
+        let assignment = view.assignment(partition);
+        let adopted = self.cluster.marks.read(|marks| marks.adopted);
+        let synced = assignment.now.owners.iter().all(|owner| assignment.now.is_synced(*owner));
+        self.cluster.is_serving() && assignment.next.is_none() && synced && adopted >= assignment.epoch
+    }
+
+    /// Lets some tombstones of a partition go, where this node is the one to begin and everybody is there.
+    async fn purge(self: &Arc<Self>, partition: PartitionId) {
+        let (view, me) = (self.control.view(), self.cluster.who.node);
+        let members: BTreeSet<NodeId> =
+            view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some()).collect();
+        let live = self.cluster.live();
+        let begins = view.assignment(partition).now.owners.first() == Some(&me);
+        if !begins || !self.is_at_rest(&view, partition) || !members.iter().all(|node| live.contains(node)) {
+            return;
+        }
+        let Ok((tombstones, highest)) = self.tombstones(&view, partition).await else { return };
+        if tombstones.is_empty() {
+            return;
+        }
+        let others = members.into_iter().filter(|node| *node != me).collect();
+        let floor = self.store.floor(partition).saturating_add(1);
+        let mut core = Purge::begin(others, floor, tombstones, now_ms());
+        let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
+        while !core.has_ended() {
+            if let Some(effect) = core.poll_effect() {
+                if let Effect::Raise { floor } = effect {
+                    match self.agree(partition, floor, highest).await {
+                        true => core.raised(now_ms()),
+                        false => core.refused(),
+                    }
+                } else {
+                    self.perform(&view, partition, effect, &mut waits).await;
+                }
+                continue;
+            }
+            let rest = Duration::from_millis(core.poll_timeout().saturating_sub(now_ms()));
+            tokio::select! {
+                Some(heard) = waits.next(), if !waits.is_empty() => match heard {
+                    PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, now_ms()),
+                    PurgeAnswer::Removed(from) => core.removed(from),
+                    PurgeAnswer::Refused => core.refused(),
+                    PurgeAnswer::Silent => {}
+                },
+                () = tokio::time::sleep(rest) => core.handle_timeout(now_ms()),
+            }
+        }
+    }
+
+    async fn perform(
+        self: &Arc<Self>,
+        view: &View,
+        partition: PartitionId,
+        effect: Effect<IndexKey>,
+        waits: &mut FuturesUnordered<Waiting<PurgeAnswer>>,
+    ) {
+        let named =
+            |tombstones: Tombstones| tombstones.iter().map(|(place, print)| (WireKey::from(place), *print)).collect();
+        match effect {
+            Effect::Ask { to, floor, tombstones } => {
+                waits.push(self.ask_about(
+                    view,
+                    partition,
+                    to,
+                    Request::Tombstones { partition, floor, tombstones: named(tombstones) },
+                ));
+            }
+            Effect::Raise { .. } => {}
+            Effect::Remove { tombstones } => {
+                if let Err(error) = self.remove_tombstones(&tombstones).await {
+                    tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time");
+                }
+            }
+            Effect::Tell { to, floor, tombstones } => {
+                waits.push(self.ask_about(
+                    view,
+                    partition,
+                    to,
+                    Request::Purge { partition, floor, tombstones: named(tombstones) },
+                ));
+            }
+        }
+    }
+
+    fn ask_about(
+        self: &Arc<Self>,
+        view: &View,
+        partition: PartitionId,
+        to: NodeId,
+        request: Request,
+    ) -> Waiting<PurgeAnswer> {
+        let body = self.keys.question(view, partition, purge::ANSWER_MS, request);
+        let answer = self.cluster.ask(to, Lane::Bulk, body, Duration::from_millis(purge::ANSWER_MS));
+        let this = self.clone();
+        Box::pin(async move {
+            let Ok(answer) = answer.await else { return PurgeAnswer::Silent };
+            match answer.response {
+                Response::Agreed(agreed) => PurgeAnswer::Agreed(to, agreed),
+                Response::Removed => PurgeAnswer::Removed(to),
+                Response::Held { .. }
+                | Response::Digest(_)
+                | Response::Object(_)
+                | Response::Received
+                | Response::Refused(_)
+                | Response::Objects { .. }
+                | Response::Digests { .. }
+                | Response::Where(_)
+                | Response::Rows { .. }
+                | Response::Roots(_)
+                | Response::Leaves(_)
+                | Response::Remembered(_)
+                | Response::Diagnosis(_)
+                | Response::Merged(_)
+                | Response::Changes(_)
+                | Response::Lease(_)
+                | Response::Sink(_)
+                | Response::Votes(_)
+                | Response::Decided(_)
+                | Response::Index(_)
+                | Response::Task(_) => {
+                    // The next try has to go higher than one that came to nothing.
+                    this.store.raise_floor(partition, answer.floor);
+                    PurgeAnswer::Refused
+                }
+            }
+        })
+    }
+
+    /// Tombstones of a partition that may go as far as this node is concerned, some of them; with the highest stamp in them.
+    async fn tombstones(
+        self: &Arc<Self>,
+        view: &View,
+        partition: PartitionId,
+    ) -> Result<(Tombstones, Option<Stamp>), NodeError> {
+        let (assignment, me, this) = (view.assignment(partition), self.cluster.who.node, self.clone());
+        let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
+        let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
+        worker::block("looking for tombstones", move || {
+            this.keys.wait_for_all_of_it()?;
+            let (mut tombstones, mut highest) = (Vec::new(), None);
+            let time = this.clock.time_to_remove();
+            let unsent = (this.unsent)(partition);
+            let view = this.control.view();
+            walk.visit(&this.store, &mut |place, object| {
+                let is_needed = || unsent.contains(place) || view.tombstone_kept_ms(place, &object, time) > 0;
+                if purge::may_go(&object, memory(), time) && !is_needed() {
+                    tombstones.push((place.clone(), object.fingerprint()));
+                    highest = highest.max(object.top().map(|(stamp, _)| stamp));
+                }
+                if tombstones.len() < TOMBSTONES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            if !tombstones.is_empty() {
+                // Once more: a tombstone may have come during the walk.
+                let unsent = (this.unsent)(partition);
+                tombstones.retain(|(place, _)| !unsent.contains(place));
+            }
+            Ok((tombstones, highest))
+        })
+        .await
+    }
+
+    /// Raises the floor durably, where it is lower.
+    async fn agree(&self, partition: PartitionId, floor: u64, highest: Option<Stamp>) -> bool {
+        // From here on no missing key is stored that was read before.
+        if !self.store.agree_to_floor(partition, floor) {
+            return false;
+        }
+        self.store.raise_purged(partition, highest);
+        let purged = self.store.purged(partition);
+        let noted = self.cluster.change_marks(move |marks| {
+            let known = marks.floors.entry(partition).or_default();
+            *known = floor.max(*known);
+            marks.purged.extend(purged.map(|stamp| (partition, stamp)));
+        });
+        noted.await.is_ok()
+    }
+
+    /// As a member: which of these tombstones may go. First it is looked, then the floor rises.
+    pub async fn tell_agreed(
+        self: &Arc<Self>,
+        view: &View,
+        partition: PartitionId,
+        floor: u64,
+        tombstones: Vec<(WireKey, u64)>,
+    ) -> Response {
+        if !self.is_at_rest(view, partition) || tombstones.len() > TOMBSTONES_AT_ONCE || floor == u64::MAX {
+            return Response::Refused(Why::NotYet);
+        }
+        let (assignment, me) = (view.assignment(partition), self.cluster.who.node);
+        let mut owned = Vec::with_capacity(tombstones.len());
+        for (place, print) in tombstones {
+            let Some(place) = place.get().filter(|place| place.partition() == partition) else {
+                return Response::Refused(Why::NotYet);
+            };
+            let known = view.bucket(place.bucket());
+            owned.push((place, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
+        }
+        let this = self.clone();
+        let looked = worker::block("looking at tombstones", move || {
+            let agrees = |(place, print, owned): &(IndexKey, u64, bool)| this.agrees(place, *print, *owned);
+            let stamps = owned.iter().filter_map(|(place, ..)| this.store.newest(place).ok()??.top());
+            let highest = stamps.map(|(stamp, _)| stamp).max();
+            let agreed: Vec<bool> = owned.iter().map(agrees).collect();
+            // Afterwards, so that it has the entry of every tombstone that was seen.
+            let unsent = (this.unsent)(partition);
+            Ok((
+                owned.iter().zip(agreed).map(|((place, ..), agrees)| agrees && !unsent.contains(place)).collect(),
+                highest,
+            ))
+        });
+        let Ok((agreed, highest)) = looked.await else { return Response::Refused(Why::NotYet) };
+        if self.agree(partition, floor, highest).await {
+            Response::Agreed(agreed)
+        } else {
+            Response::Refused(Why::NotYet)
+        }
+    }
+
+    /// An owner holds the very same tombstone, durably, and can do without it; everybody else holds nothing.
+    fn agrees(&self, place: &IndexKey, print: u64, owned: bool) -> bool {
+        let store = &self.store;
+        let Ok(newest) = store.newest(place) else { return false };
+        match newest {
+            Some(object) if owned => {
+                store.holds(place, print) && purge::may_go(&object, memory(), self.clock.time_to_remove())
+            }
+            Some(_) => false,
+            None => !owned,
+        }
+    }
+
+    /// As an owner: all have agreed.
+    pub async fn tell_removed(&self, partition: PartitionId, floor: u64, tombstones: &[(WireKey, u64)]) -> Response {
+        let named = |(place, print): &(WireKey, u64)| {
+            Some((place.get().filter(|place| place.partition() == partition)?, *print))
+        };
+        let tombstones: Option<Tombstones> = tombstones.iter().map(named).collect();
+        match tombstones
+            .filter(|tombstones| tombstones.len() <= TOMBSTONES_AT_ONCE && self.store.floor(partition) >= floor)
+        {
+            Some(tombstones) if self.remove_tombstones(&tombstones).await.is_ok() => Response::Removed,
+            Some(_) | None => Response::Refused(Why::NotYet),
+        }
+    }
+
+    /// Removes what is unchanged; returns when that is durable.
+    async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), StoreError> {
+        let mut pendings = Vec::new();
+        for (place, print) in tombstones {
+            pendings.extend(self.remove_one(place, *print).await?);
+        }
+        count(&self.counts.purged, pendings.len());
+        for pending in pendings {
+            pending.durable().await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_one(
+        &self,
+        place: &IndexKey,
+        print: u64,
+    ) -> Result<Option<ringfort_store::partition::Pending>, StoreError> {
+        loop {
+            let removed = self.store.update(place, |held, _| {
+                let is_it = held.is_some_and(|held| held.fingerprint() == print);
+                if is_it { Decision::Remove(()) } else { Decision::Leave(()) }
+            });
+            match removed {
+                Err(StoreError::Busy) if !self.stopping.has_begun() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
+                removed => return Ok(removed?.0),
+            }
+        }
+    }
+}

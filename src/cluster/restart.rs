@@ -1,0 +1,128 @@
+//! Restarts one machine by order, if the others can serve without it. The launcher starts the next worker, and the
+//! listening sockets stay open meanwhile, as in an update.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::cluster::status::margin;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, Reload};
+
+/// Within this time the others notice that a machine has begun to stop.
+pub const APART: Duration = Duration::from_secs(5);
+/// The machine reads its configuration first.
+const ASK_WITHIN: Duration = Duration::from_secs(10);
+const ASKS: &str = "asks node ";
+
+pub struct Restarts {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    /// Makes this worker give way to the next one.
+    switch: watch::Sender<bool>,
+}
+
+fn refused(why: impl Into<String>) -> NodeError {
+    Reason::Conflict.because(why).into()
+}
+
+impl Restarts {
+    pub fn new(runtime: &Runtime, switch: watch::Sender<bool>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            switch,
+        }
+    }
+
+    /// Returns when the machine has begun to stop.
+    ///
+    /// # Errors
+    /// The restart would stop requests or disturb an update, or the machine would not start again.
+    pub async fn order(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
+        let name = &state.member(node).ok_or_else(missing)?.name;
+        self.check(&state, node, name)?;
+        let what = format!("{ASKS}{node} ({name}) to restart");
+        check_turn(&state, &what, u64::MAX)?;
+        self.control.order_in_words(caller, what.clone(), Command::Note).await?;
+        // The audit has one order on all machines. Of two restarts that were asked for at once, the later one gives way.
+        let state = self.control.state();
+        let own = state.audit.entries().rev().find(|entry| entry.what == what).map_or(u64::MAX, |entry| entry.seq);
+        check_turn(&state, &what, own)?;
+        let done = if node == self.cluster.who.node {
+            self.here().await
+        } else {
+            self.cluster.ask_json(node, Question::Restart, ASK_WITHIN).await.map(drop)
+        };
+        done.map_err(|why| refused(format!("{name} does not restart: {why}")))
+    }
+
+    fn check(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
+        if state.update.rollout.as_ref().is_some_and(|rollout| !rollout.is_complete(&state.members)) {
+            return Err(refused("an update is under way; let it finish, or go back"));
+        }
+        let voters = self.control.group.voters();
+        let is_enough = |there: &BTreeSet<NodeId>| {
+            let has_majority = 2 * voters.iter().filter(|voter| there.contains(voter)).count() > voters.len();
+            has_majority && margin(state, there).is_none_or(|margin| margin.left.is_some())
+        };
+        let others: BTreeSet<NodeId> =
+            state.members.keys().copied().filter(|it| *it != node && state.member(*it).is_some()).collect();
+        let there: BTreeSet<NodeId> = others.intersection(&self.cluster.serving()).copied().collect();
+        if is_enough(&there) {
+            return Ok(());
+        }
+        let away: Vec<&str> =
+            others.difference(&there).filter_map(|it| Some(state.member(*it)?.name.as_str())).collect();
+        if !away.is_empty() {
+            return Err(refused(format!("requests would fail without {name}; bring {} back first", away.join(", "))));
+        }
+        if !is_synced(state) {
+            return Err(refused(format!("requests would fail without {name}; wait until all data is copied")));
+        }
+        // This cluster was built without a spare copy, so no later moment is better.
+        Ok(())
+    }
+
+    /// # Errors
+    /// Why this machine would not start again.
+    pub async fn here(&self) -> Result<(), String> {
+        match self.configuration.reload(Reload::Check).await {
+            Ok(_) => {}
+            Err(NodeError::BadConfig(why)) => {
+                return Err(format!("it would not start again with its configuration ({why})"));
+            }
+            Err(error) => return Err(error.to_string()),
+        }
+        tracing::info!("this machine restarts by order");
+        self.switch.send_replace(true);
+        Ok(())
+    }
+}
+
+/// Refuses if another machine was asked to restart a moment before the entry `before`.
+fn check_turn(state: &State, what: &str, before: u64) -> Result<(), NodeError> {
+    let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before);
+    let last = entries.find(|entry| entry.what.starts_with(ASKS) && entry.what != what);
+    match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(APART)) {
+        Some(_) => Err(refused("another machine is restarting; try again when it is back")),
+        None => Ok(()),
+    }
+}

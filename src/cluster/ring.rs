@@ -1,0 +1,353 @@
+//! Builds the ring for display: the owners of each partition, the progress of transitions, and this node's pending
+//! transfers. [`crate::plan`] handles plans and orders.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::handoff::Handoff;
+use crate::locate::phase_of;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::replica::Replica;
+use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, standing};
+use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
+use ringfort_proto::control::members::Member;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+
+/// Within so many of a list a node counts as an owner here: the default of buckets, as in a plan's preview.
+const COUNTED: usize = 3;
+
+/// Finds the time of the newest log line that other nodes keep of a node, in RFC 3339.
+pub type FindLastLogged = Box<dyn Fn(NodeId) -> BoxFuture<'static, Option<String>> + Send + Sync>;
+
+/// The layout, as this node knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RingView {
+    /// Rises with every change of a rule.
+    pub version: u64,
+    /// The version in which it was last decided who is to own what.
+    pub planned: u64,
+    /// Whether no partition is in a transition.
+    pub at_rest: bool,
+    /// How many partitions are in which phase.
+    pub phases: Phases,
+    pub nodes: Vec<ShareView>,
+    /// All 256.
+    pub partitions: Vec<PartitionView>,
+    /// What this node has still to merge.
+    pub handoff: HandoffView,
+    /// How many partitions stand how, for buckets that promise to read what was acked; null where there is none.
+    pub strict: Option<HealthCounts>,
+    /// The same for the weak ones.
+    pub weak: Option<HealthCounts>,
+    /// What is on its way, by who gets it.
+    pub transfers: Vec<TransferView>,
+    /// Why it waits, where it does.
+    pub pause: Option<PauseView>,
+}
+
+/// How many partitions stand how.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+pub struct HealthCounts {
+    /// Every owner is there, with all of its data.
+    pub whole: usize,
+    /// Every request is answered, by fewer than N owners.
+    pub below: usize,
+    /// Some requests are not answered.
+    pub lost: usize,
+}
+
+/// What comes to one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct TransferView {
+    pub to: NodeId,
+    pub name: String,
+    /// Whether it is there to take it.
+    pub up: bool,
+    /// Partitions that it has still to merge.
+    pub partitions: usize,
+    /// Bytes of objects that came to it since it started; null where it did not say.
+    pub bytes: Option<u64>,
+    /// Bytes a second, over the last few.
+    pub bytes_per_s: Option<u64>,
+    /// Seconds until it is done, by the pace so far.
+    pub eta_s: Option<u64>,
+}
+
+/// Copies of partitions, over all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Copies {
+    /// Copies that there should be.
+    pub wanted: usize,
+    /// Those that are on machines that are up and have all of the data.
+    pub there: usize,
+    /// Of each partition.
+    pub each: usize,
+}
+
+/// Why partitions on their way wait.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PauseView {
+    /// For people.
+    pub reason: String,
+    pub since: String,
+    /// When it ends by itself.
+    pub until: String,
+}
+
+/// Partitions by phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+pub struct Phases {
+    pub settled: usize,
+    /// Old and new owners are written to, old ones are read.
+    pub both: usize,
+    /// Old and new owners are written to, new ones are read.
+    pub read_next: usize,
+}
+
+/// A node's part.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ShareView {
+    pub id: NodeId,
+    pub name: String,
+    pub zone: String,
+    /// Partitions within whose first three owners it is.
+    pub owns: usize,
+    /// Partitions that it is to own and does not yet.
+    pub comes: usize,
+    /// The highest version that it has noted durably; null before its first report.
+    pub adopted: Option<u64>,
+}
+
+/// A partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PartitionView {
+    /// From 0.
+    pub id: PartitionId,
+    /// The version in which its rules last changed.
+    pub epoch: u64,
+    /// `settled`, `both`, `read_next`.
+    pub phase: &'static str,
+    /// `whole`, `below`, `lost`: for buckets that promise to read what was acked; null where there is none.
+    pub strict: Option<&'static str>,
+    /// The same for the weak ones.
+    pub weak: Option<&'static str>,
+    pub now: ListView,
+    pub next: Option<ListView>,
+}
+
+/// Owners in order of preference.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ListView {
+    pub owners: Vec<NodeId>,
+    /// Who of them counts in reads.
+    pub synced: Vec<NodeId>,
+    /// Whether lost ones were struck from it, so that everything needs all who are left.
+    pub struck: bool,
+}
+
+/// What this node has still to merge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct HandoffView {
+    /// The node that says this.
+    pub node: NodeId,
+    pub partitions: usize,
+    /// Bytes of objects that came since it started.
+    pub bytes: u64,
+    /// Seconds until it is done, by the pace so far; null where nothing is to be done, or none is done yet.
+    pub eta_s: Option<u64>,
+}
+
+/// Shows who owns what, and carries out the orders that change it.
+pub struct Ring {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) keys: Keys,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) handoff: Arc<Handoff>,
+    pub(crate) last_logged: FindLastLogged,
+}
+
+impl Ring {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        replica: Arc<Replica>,
+        handoff: Arc<Handoff>,
+        last_logged: FindLastLogged,
+    ) -> Self {
+        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, replica, handoff, last_logged }
+    }
+
+    /// In how many partitions no other machine that is up has all of the data that this one has.
+    #[must_use]
+    pub fn lost_with(&self, node: NodeId) -> usize {
+        let (state, live) = (self.control.state(), self.cluster.live());
+        let elsewhere = |assignment: &Assignment| {
+            assignment
+                .now
+                .owners
+                .iter()
+                .any(|owner| *owner != node && live.contains(owner) && assignment.now.is_synced(*owner))
+        };
+        let its = state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&node));
+        its.filter(|(_, assignment)| !elsewhere(assignment)).count()
+    }
+
+    /// How many copies of the data there are, of those that there should be.
+    #[must_use]
+    pub fn copies(&self) -> Copies {
+        let (state, live) = (self.control.state(), self.cluster.live());
+        let mut copies = Copies { wanted: 0, there: 0, each: 0 };
+        for (_, assignment) in state.layout.assignments() {
+            let owners = assignment.now.owners.iter().take(COUNTED);
+            copies.each = copies.each.max(owners.len());
+            copies.wanted += owners.len();
+            copies.there += owners.filter(|owner| live.contains(owner) && assignment.now.is_synced(**owner)).count();
+        }
+        copies
+    }
+
+    /// Who owns what.
+    #[must_use]
+    pub fn view(&self) -> RingView {
+        let view = self.control.view();
+        let layout: &Layout = &view.state.layout;
+        let stands = standing(layout, &self.cluster.live(), &view.state.user_numbers());
+        let partition = |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
+            let next = assignment.next.as_ref().map(|next| list_view(&next.list));
+            let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
+            PartitionView {
+                id,
+                epoch: assignment.epoch,
+                phase: phase_of(assignment),
+                strict,
+                weak,
+                now: list_view(&assignment.now),
+                next,
+            }
+        };
+        let partitions: Vec<_> = layout.assignments().zip(&stands).map(partition).collect();
+        let leaving = layout.leaving.iter().map(|(id, zone)| (*id, zone.clone()));
+        let mut nodes: Vec<_> = layout.nodes.iter().map(|(id, node)| (*id, node.zone.clone())).chain(leaving).collect();
+        nodes.sort_unstable();
+        let name = |id: NodeId| view.state.members.get(&id).map(|member| member.name.clone()).unwrap_or_default();
+        let share = |(id, zone): (NodeId, String)| ShareView {
+            id,
+            name: name(id),
+            zone,
+            owns: partitions.iter().filter(|partition| is_among(&partition.now, id)).count(),
+            comes: partitions
+                .iter()
+                .filter(|partition| partition.next.as_ref().is_some_and(|next| is_among(next, id)))
+                .filter(|partition| !is_among(&partition.now, id))
+                .count(),
+            adopted: layout.adopted.get(&id).copied(),
+        };
+        let nodes = nodes.into_iter().map(share).collect();
+        let (phases, handoff) = (phases_of(layout), self.handoff_view());
+        let (version, planned, at_rest) = (layout.version, layout.planned, layout.is_at_rest());
+        let (strict, weak) = (counts(stands.iter().map(|one| one.strict)), counts(stands.iter().map(|one| one.weak)));
+        let transfers = self.transfers(&view);
+        let pause = self.handoff.pause().map(|pause| PauseView {
+            reason: pause.reason,
+            since: time::rfc3339(pause.since_ms),
+            until: time::rfc3339(pause.until_ms),
+        });
+        RingView { version, planned, at_rest, phases, nodes, partitions, handoff, strict, weak, transfers, pause }
+    }
+
+    /// What each node has still to merge: how much is seen from the layout, how fast it comes it says itself.
+    fn transfers(&self, view: &View) -> Vec<TransferView> {
+        let (numbers, live) = (view.state.user_numbers(), self.cluster.live());
+        let left = |node: NodeId| {
+            view.state
+                .layout
+                .assignments()
+                .filter(|(_, assignment)| !assignment.sources(node, &numbers).is_empty())
+                .count()
+        };
+        let there = view.state.members.iter().filter(|(id, _)| view.state.member(**id).is_some());
+        let of_node = |(id, member): (&NodeId, &Member)| {
+            let partitions = Some(left(*id)).filter(|left| *left > 0)?;
+            let told = self.cluster.load_of(*id).map(|told| told.handoff);
+            Some(TransferView {
+                to: *id,
+                name: member.name.clone(),
+                up: live.contains(id),
+                partitions,
+                bytes: told.map(|told| told.bytes),
+                bytes_per_s: told.map(|told| told.bytes_per_s),
+                eta_s: told.and_then(|told| told.eta_s),
+            })
+        };
+        there.filter_map(of_node).collect()
+    }
+
+    fn handoff_view(&self) -> HandoffView {
+        let progress = self.handoff.progress();
+        HandoffView {
+            node: self.cluster.who.node,
+            partitions: progress.partitions,
+            bytes: progress.bytes,
+            eta_s: progress.eta.map(|eta| eta.as_secs()),
+        }
+    }
+}
+
+impl Subsystem for Ring {
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("ring", async { json!(self.view()) }))
+    }
+}
+
+fn in_word(standing: Health) -> &'static str {
+    match standing {
+        Health::Whole => "whole",
+        Health::Below => "below",
+        Health::Lost => "lost",
+    }
+}
+
+fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
+    let (mut counts, mut any) = (HealthCounts::default(), false);
+    for standing in all.flatten() {
+        any = true;
+        *match standing {
+            Health::Whole => &mut counts.whole,
+            Health::Below => &mut counts.below,
+            Health::Lost => &mut counts.lost,
+        } += 1;
+    }
+    any.then_some(counts)
+}
+
+pub fn phases_of(layout: &Layout) -> Phases {
+    let mut phases = Phases::default();
+    for (_, assignment) in layout.assignments() {
+        match &assignment.next {
+            None => phases.settled += 1,
+            Some(next) if next.reads.is_none() => phases.both += 1,
+            Some(_) => phases.read_next += 1,
+        }
+    }
+    phases
+}
+
+fn list_view(list: &List) -> ListView {
+    ListView { owners: list.owners.clone(), synced: list.synced.clone(), struck: list.struck }
+}
+
+/// Whether a node is within the first three of a list.
+#[must_use]
+pub fn is_among(list: &ListView, node: NodeId) -> bool {
+    list.owners.iter().take(COUNTED).any(|owner| *owner == node)
+}

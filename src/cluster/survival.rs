@@ -1,0 +1,108 @@
+//! Reports which failures the cluster survives, and the steps that would let it survive more.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use crate::ring::Ring;
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::ring::survives;
+use ringfort_proto::cluster::ring::survives::Cause;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::{Member, MemberState};
+use ringfort_runtime::cluster::status::is_synced;
+
+/// The loss of how many machines this cluster survives, and why not more.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Survives {
+    pub machines: u32,
+    /// Why not more, in words.
+    pub reason: String,
+    /// What to do to survive more, in words.
+    pub next: String,
+    /// Where in the console that is done.
+    pub page: String,
+}
+
+/// What to do next, and where.
+struct Step {
+    text: String,
+    page: String,
+}
+
+impl Ring {
+    /// The loss of how many machines this cluster survives.
+    #[must_use]
+    pub fn survives(&self) -> Survives {
+        let (state, live) = (self.control.state(), self.cluster.reached());
+        let margins = survives::survives(&state.layout, &live, &state.user_numbers());
+        let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
+        let voters = self.control.group.voters();
+        let votes = voters.iter().filter(|voter| live.contains(voter)).count().checked_sub(voters.len() / 2 + 1);
+        let of_data = |cause: Cause| {
+            let Cause { partition, owners, need, .. } = cause;
+            format!(
+                "part {partition} of the data has {owners} complete copies on machines that are up, and requests need {need}"
+            )
+        };
+        let (machines, reason) = match (data.map(|margin| (margin.left, margin.cause)), votes) {
+            _ if state.layout.nodes.len() == 1 => (0, of_one_owner(&state)),
+            (Some((None, cause)), _) => (0, of_data(cause)),
+            (Some((Some(0), _)), Some(_)) => {
+                (0, "if one more machine fails, some requests are refused until it is back; nothing is lost".to_owned())
+            }
+            (_, None) => (
+                0,
+                "more than half of the machines that decide on settings are missing: settings cannot be changed"
+                    .to_owned(),
+            ),
+            (Some((Some(left), cause)), Some(votes)) if left <= votes => (left, of_data(cause)),
+            (_, Some(votes)) => {
+                (votes, format!("{} machines decide on settings, and more than half of them are needed", voters.len()))
+            }
+        };
+        let Step { text, page } = self.next_step(&state, &live);
+        Survives { machines: u32::try_from(machines).unwrap_or(u32::MAX), reason, next: text, page }
+    }
+
+    /// What an operator does next to survive more: the first of these that is so.
+    fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> Step {
+        let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
+        let down: Vec<_> = state.members.iter().filter(there).filter(|(id, _)| !live.contains(id)).collect();
+        if let [(id, member)] = *down {
+            let text = format!("start {} again, or replace it if it is gone for good", member.name);
+            return Step { text, page: format!("/members/{id}") };
+        }
+        if !down.is_empty() {
+            let text = format!("start the {} machines that are down", down.len());
+            return Step { text, page: "/members?show=trouble".to_owned() };
+        }
+        if let Some(staged) = state.staged.as_ref() {
+            let text = format!("look at plan {}, which waits, and start it", staged.version);
+            return Step { text, page: "/ring#plan".to_owned() };
+        }
+        if !is_synced(state) {
+            let paused = self.handoff.pause().is_some();
+            let text = if paused { "let copying go on" } else { "wait until all data is copied" };
+            return Step { text: text.to_owned(), page: "/ring#transfers".to_owned() };
+        }
+        let page = "/members#invite".to_owned();
+        let text = match state.layout.nodes.len() {
+            1 if state.members.iter().filter(there).count() == 1 => "add two machines",
+            1 | 2 => "add a third machine",
+            3 | 4 => "use five machines, and buckets with 5 copies",
+            _ => "use buckets with more copies",
+        };
+        Step { text: text.to_owned(), page }
+    }
+}
+
+/// Why a cluster with one owner of data survives nothing.
+fn of_one_owner(state: &State) -> String {
+    let machines = state.members.values().filter(|member| member.state != MemberState::Removed).count();
+    match machines {
+        1 => "this is the only machine; with two more, any one may fail".to_owned(),
+        2 => "one of two machines has all data; with a third, any one may fail".to_owned(),
+        _ => "one machine has all data; it is still being copied to the others, see `ringfort ring`".to_owned(),
+    }
+}

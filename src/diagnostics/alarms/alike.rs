@@ -1,0 +1,100 @@
+//! Detects an alarm that all machines raise at once. A shared cause is then likelier than the same accident on each.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringfort_proto::diagnostics::alarm::code::Code;
+use serde_json::Value;
+
+use crate::alarms::{Alarms, AllAlarms};
+use ringfort_base::id::NodeId;
+use ringfort_proto::diagnostics::alarm::Alarm;
+
+/// So many machines that all say the same of themselves are said to share the cause: two may have the same accident.
+const ALIKE_MACHINES_MIN: usize = 3;
+
+impl Alarms {
+    fn machines(&self) -> BTreeSet<NodeId> {
+        let state = self.control.state();
+        state.members.keys().filter(|node| state.member(**node).is_some()).copied().collect()
+    }
+
+    /// Adds to what every one of them says that it does.
+    pub(super) fn note_alike(&self, alarms: &mut [Alarm]) {
+        let (machines, me) = (self.machines(), self.cluster.who.node);
+        let own = |alarm: &Alarm| alarm.node.filter(|node| alarm.said_by.unwrap_or(me) == *node);
+        let codes = of_every(&machines, alarms.iter().filter_map(|alarm| Some((alarm.code.name(), own(alarm)?))));
+        for alarm in alarms.iter_mut().filter(|alarm| own(alarm).is_some() && codes.contains(alarm.code.name())) {
+            alarm.cause += &words(machines.len());
+            alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
+        }
+    }
+
+    /// The same of the alarms of all nodes.
+    pub(super) fn note_alike_of_all(&self, all: &mut AllAlarms) {
+        let machines = self.machines();
+        let own = |told_by: &[NodeId], alarm: &Value| {
+            let node = alarm.get("node").and_then(Value::as_u64).map(NodeId);
+            node.filter(|node| told_by.contains(node))
+        };
+        let told = all.alarms.iter();
+        let told = told.filter_map(|told| Some((part(&told.alarm, "code")?, own(&told.told_by, &told.alarm)?)));
+        let codes: BTreeSet<String> = of_every(&machines, told).into_iter().map(ToOwned::to_owned).collect();
+        for told in &mut all.alarms {
+            if own(&told.told_by, &told.alarm).is_none()
+                || !part(&told.alarm, "code").is_some_and(|code| codes.contains(code))
+            {
+                continue;
+            }
+            let cause = part(&told.alarm, "cause").unwrap_or_default().to_owned() + &words(machines.len());
+            let text = format!("{cause} {}", part(&told.alarm, "to_do").unwrap_or_default());
+            for (name, now) in [("cause", cause), ("text", text)] {
+                if let Some(said) = told.alarm.get_mut(name) {
+                    *said = Value::String(now);
+                }
+            }
+        }
+    }
+}
+
+fn part<'a>(alarm: &'a Value, name: &str) -> Option<&'a str> {
+    alarm.get(name)?.as_str()
+}
+
+fn words(machines: usize) -> String {
+    format!(
+        " All {machines} machines have this problem. Check first what they share, such as storage, a host, a network, or a \
+         job that runs on all of them at the same time."
+    )
+}
+
+/// Of what kind something is that every one of these says of itself.
+fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str, NodeId)>) -> BTreeSet<&'c str> {
+    if machines.len() < ALIKE_MACHINES_MIN {
+        return BTreeSet::new();
+    }
+    let mut by_code: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
+    for (code, node) in told {
+        by_code.entry(code).or_default().insert(node);
+    }
+    // A wrong token or relay is the same on all machines, and no shared disk or host explains it.
+    by_code.retain(|code, _| !Code::named(code).is_some_and(Code::is_of_use));
+    by_code.into_iter().filter(|(_, nodes)| machines.is_subset(nodes)).map(|(code, _)| code).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::of_every;
+    use ringfort_base::id::NodeId;
+
+    #[test]
+    fn what_all_say_is_told_from_what_some_say() {
+        let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
+        let told =
+            [("slow_disk", 1), ("slow_disk", 3), ("starved", 1), ("slow_disk", 2), ("starved", 2), ("starved", 2)];
+        let of = |count| of_every(&machines(count), told.into_iter().map(|(code, node)| (code, NodeId(node))));
+        assert_eq!(of(3), BTreeSet::from(["slow_disk"]));
+        assert!(of(4).is_empty() && of(1).is_empty(), "one machine is alike to nobody");
+    }
+}

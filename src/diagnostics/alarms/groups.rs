@@ -1,0 +1,58 @@
+//! Puts groups of refused requests into words, for the alarms `access_refused` and `requests_refused`.
+
+use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::refusals::TokenState;
+
+/// Groups that an alarm names. The table has all.
+const NAMED_MAX: usize = 4;
+
+/// What the groups have in common is said once: a removed token may be refused in many buckets.
+pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
+    let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
+    for group in groups {
+        let cause = cause(group, state);
+        match sentences.iter_mut().find(|(known, ..)| *known == cause) {
+            Some((_, count, _)) => *count += group.count,
+            None => sentences.push((cause, group.count, group)),
+        }
+    }
+    let more = sentences.len().checked_sub(NAMED_MAX + 1).map(|more| format!("{} more groups fail.", more + 1));
+    let named = sentences.into_iter().take(NAMED_MAX).map(|(cause, count, RefusalView { first, from, .. })| {
+        let from = from.map(|from| format!(", the last from {from}")).unwrap_or_default();
+        format!("{cause}: {count} refused since {first}{from}.")
+    });
+    named.chain(more).collect::<Vec<_>>().join(" ")
+}
+
+fn cause(group: &RefusalView, state: &State) -> String {
+    let RefusalView { code, token, token_state, bucket, .. } = group;
+    let token = token.as_ref().map(|name| format!("token `{name}`"));
+    let with = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
+    let within = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
+    match (code.as_str(), token_state, token, bucket) {
+        (_, TokenState::Removed, Some(token), _) => format!("The {token} was removed, and is still in use"),
+        (_, TokenState::Expired, Some(token), _) => format!("The {token} has expired, and is still in use"),
+        (_, TokenState::Unknown, ..) => format!("Requests{within} come with a token that this cluster does not know"),
+        ("too_many_requests", ..) => format!("A device{with} sends more requests than its fleet allows"),
+        ("unauthorized", ..) => format!("Requests{within} come without a token"),
+        ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{within}"),
+        ("no_such_bucket", .., Some(name)) => {
+            let removal = Command::RemoveBucket { name: name.clone() }.in_words();
+            let was_removed = state.audit.entries().any(|entry| entry.what == removal);
+            format!(
+                "Requests{with} name bucket `{name}`, which {}",
+                if was_removed { "was removed" } else { "does not exist" }
+            )
+        }
+        ("connections_full", ..) => {
+            "All connections that this machine allows are in use (`connections_max`), so new ones wait".to_owned()
+        }
+        ("connections_of_one_address", ..) => {
+            "One address has reached its limit of connections (`connections_per_address`)".to_owned()
+        }
+        ("busy", ..) => "This machine has reached its limit of requests at once, and answers `busy`".to_owned(),
+        ("tls_handshake", ..) => "TLS handshakes fail".to_owned(),
+        _ => format!("Requests{with}{within} are answered with `{code}`"),
+    }
+}

@@ -1,0 +1,140 @@
+//! Detects members that are down, and gives the known cause.
+
+use crate::alarms::{gossiped, mib};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::HEARD_LATELY;
+use ringfort_base::limits::UNHEARD_DOUBT;
+use ringfort_base::time::millis;
+use ringfort_net::peer::trouble::{Kind, Trouble};
+use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
+use ringfort_proto::control::members::Member;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+
+/// What is known of a node besides how it is seen.
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    /// How it ended, where somebody said so.
+    pub(super) told: Option<String>,
+    /// What the last try to reach it said.
+    pub(super) trouble: Option<Trouble>,
+    pub(super) heard: bool,
+}
+
+pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: Known) -> Vec<Finding> {
+    let Known { told, trouble, heard } = known;
+    let (subject, name, mut found) = (Subject::Node(node), &member.name, Vec::new());
+    let fails_at_its_start = seen.status == Status::Leaving && told.is_some();
+    // However it went: what is at its place now is not it.
+    let stranger = trouble.clone().filter(|trouble| trouble.kind == Kind::Stranger && !is_there(seen));
+    if !matches!(seen.status, Status::Down | Status::Gone) && !fails_at_its_start && stranger.is_none() {
+        return found;
+    }
+    if seen.reason == Reason::NoAnswer && told.is_none() && heard {
+        let cause = format!(
+            "Node {node} ({name}) does not answer the other machines, although messages from it still arrive. Nothing is lost.{}",
+            trouble.as_ref().map(in_words).unwrap_or_default()
+        );
+        let to_do =
+            "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
+        // The last messages of a machine that was killed or frozen count as recent for a moment, too.
+        found.push(Finding {
+            doubt_ms: 2 * millis(HEARD_LATELY),
+            ..Finding::new(Code::MemberDown, subject, cause, to_do)
+        });
+        return found;
+    }
+    if seen.reason == Reason::NoAnswer && told.is_none() {
+        let said = match &seen.news {
+            Some(news) => {
+                format!(
+                    " Its last figures: {} requests a second, load {} %, {} MiB of disk free.",
+                    news.requests_per_s,
+                    news.load,
+                    mib(news.disk.free)
+                ) + &gossiped::last_words(news.alarms)
+            }
+            None => String::new(),
+        };
+        let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), in_words);
+        let cause = format!("Node {node} ({name}) suddenly stopped answering.{why}{said}");
+        let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
+        found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
+    }
+    let why = told.unwrap_or_else(|| seen.reason.in_words().to_owned());
+    let cause =
+        format!("Node {node} ({name}) is down: it {why}.{}", stranger.as_ref().map(in_words).unwrap_or_default());
+    let to_do = match &stranger {
+        Some(stranger) => to_do(Some(stranger.kind), name),
+        None => format!(
+            "Start it again: on {name}, `systemctl start ringfort`. If it runs but has a new address, run `ringfort members \
+             find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace {name}`) or \
+             remove it (`ringfort remove {name}`)."
+        ),
+    };
+    let down = Finding::new(Code::MemberDown, subject, cause, to_do);
+    let unheard = seen.reason == Reason::NeverHeard;
+    found.push(Finding { doubt_ms: if unheard { millis(UNHEARD_DOUBT) } else { 0 }, ..down });
+    found
+}
+
+fn is_there(seen: &PeerState) -> bool {
+    matches!(seen.status, Status::Up | Status::Suspect)
+}
+
+/// What the last try to connect showed, as sentences that begin with a blank. It states observations, not causes.
+fn in_words(trouble: &Trouble) -> String {
+    let seen = match trouble.kind {
+        Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
+        Kind::NobodyThere => "No machine on the network has its address",
+        Kind::NoAnswer => "Nothing answers at its address",
+        Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
+        Kind::Stranger => {
+            "Another node answers at its address: another machine has the address now, or Ringfort was started there with an empty or a wrong data directory"
+        }
+        Kind::Here => {
+            "This machine opens no further connections: its local ports are used up, or it has lost its address"
+        }
+        Kind::NoSuchName => "DNS does not know its name",
+        Kind::Other => "The last try to connect failed",
+    };
+    format!(" {seen} (\"{trouble}\").")
+}
+
+fn to_do(kind: Option<Kind>, name: &str) -> String {
+    let start = format!("Start it again: on {name}, `systemctl start ringfort`.");
+    match kind {
+        Some(Kind::Refused) => format!("{start} Then look why it ended: `ringfort crashes`."),
+        None | Some(Kind::NoAnswer | Kind::Other) => {
+            format!("{start} If {name} does not answer at all, look at its power, its cable and the network.")
+        }
+        Some(Kind::NobodyThere) => format!(
+            "Switch {name} on, and check its cable. If it has a new address, run `ringfort members find ADDRESS`."
+        ),
+        Some(Kind::Mute) => {
+            format!("Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk.")
+        }
+        Some(Kind::Stranger) => format!(
+            "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is not mounted. Do \
+             not remove {name}."
+        ),
+        Some(Kind::Here) => {
+            "Look at this machine first: at its addresses, and with `ss -tan` at who uses its ports.".to_owned()
+        }
+        Some(Kind::NoSuchName) => "Look at DNS, or give machines addresses that are no names.".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::in_words;
+    use ringfort_net::peer::trouble::{Kind, Trouble};
+
+    #[test]
+    fn what_the_last_try_said_is_told_with_its_meaning() {
+        let words = |kind| in_words(&Trouble { kind, text: "10.0.0.3:7400 does so".to_owned() });
+        assert!(words(Kind::Refused).contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\")."));
+        assert!(words(Kind::NobodyThere).contains("No machine on the network has its address"));
+        assert_eq!(words(Kind::Other), " The last try to connect failed (\"10.0.0.3:7400 does so\").");
+    }
+}

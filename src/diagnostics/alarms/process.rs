@@ -1,0 +1,119 @@
+//! Detects a shortage of file descriptors, threads, memory or processor time, and a program file that was replaced or
+//! removed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::alarms::Alarms;
+use ringfort_base::cgroup;
+use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
+use ringfort_base::{open_files, program, release, time};
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_runtime::procfs;
+use ringfort_runtime::procfs::Paging;
+
+/// Within this time a node that met the limit of its open files tells of it: whoever waits is accepted again and again.
+const FILES_MET_WITHIN: Duration = Duration::from_secs(5);
+/// Hundredths of it from which on a node gets too little of its processor: with two programs for each core it is late for a
+/// tenth of the time.
+const STARVED_PERCENT: u64 = 40;
+/// With so many major page faults a second, requests wait for memory: each takes some milliseconds of a disk.
+const FAULTS_PER_S: u64 = 50;
+
+impl Alarms {
+    pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {
+        let lacks = [
+            self.lacks_files(),
+            self.lacks_threads(),
+            self.lacks_memory(),
+            self.lacks_processor(),
+            self.lacks_its_program(),
+        ];
+        lacks.into_iter().flatten().collect()
+    }
+
+    fn lacks_files(&self) -> Option<Finding> {
+        if !open_files::met_within(FILES_MET_WITHIN) {
+            return None;
+        }
+        let limit = open_files::limit();
+        let cause = format!(
+            "It can open no more files or connections ({limit} are allowed): devices get no answer from it. What is stored \
+             is safe."
+        );
+        let to_do = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
+        Some(Finding::new(Code::FilesUsedUp, self.me(), cause, to_do))
+    }
+
+    fn lacks_threads(&self) -> Option<Finding> {
+        let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
+        if !self.refused_threads.lock().look(time::steady_ms().0, refused) {
+            return None;
+        }
+        let cause = format!(
+            "It cannot start more threads: its service or container may have only {limit} threads and processes. Requests \
+             are slow or get no answer. Stored data is safe."
+        );
+        let to_do =
+            "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
+        Some(Finding::new(Code::ThreadsUsedUp, self.me(), cause, to_do))
+    }
+
+    fn lacks_memory(&self) -> Option<Finding> {
+        let Paging { faults, swapped } = procfs::paging()?;
+        let per_s = self.faults.lock().look(time::steady_ms().0, faults);
+        if per_s < FAULTS_PER_S {
+            return None;
+        }
+        let cause = format!(
+            "It has too little memory: {per_s} times a second it waits for memory that was moved to a disk, and {} MiB of it \
+             are in swap. Requests are slow. Stored data is safe.",
+            swapped / (1024 * 1024)
+        );
+        let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
+                     (`MemoryHigh=`, `MemoryMax=`).";
+        Some(Finding::new(Code::MemoryShort, self.me(), cause, to_do))
+    }
+
+    fn lacks_its_program(&self) -> Option<Finding> {
+        let path = program::replaced()?;
+        let (what, to_do) = if Path::new(&path).exists() {
+            ("replaced", "If this was an update, restart its service. If not, put the old program back first.")
+        } else {
+            ("removed", "Put a program back there before anything restarts the service: it could not start.")
+        };
+        let cause = format!(
+            "Its program file {path} was {what}. It still runs the old program, release {}, until its service restarts. Stored \
+             data is safe.",
+            release::own()
+        );
+        Some(Finding::new(Code::ProgramReplaced, self.me(), cause, to_do))
+    }
+
+    fn lacks_processor(&self) -> Option<Finding> {
+        let limited = cgroup::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
+            (percent, self.held_back.lock().look(time::steady_ms().0, held_back_ms))
+        });
+        if let Some((limit, held_back)) = limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT) {
+            let cause = format!(
+                "It gets too little processor time: its service or container may use only {limit} % of one processor, and \
+                 needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",
+                self.clients.who_asks_most()
+            );
+            let to_do = "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
+            return Some(Finding::new(Code::Starved, self.me(), cause, to_do));
+        }
+        let (percent, longest_ms) = self.membership.lateness();
+        if percent < STARVED_PERCENT {
+            return None;
+        }
+        let cause = format!(
+            "It gets too little processor time: for {percent} % of the last seconds it had to wait, up to {longest_ms} ms. \
+             Requests are slow. Stored data is safe.{}",
+            self.clients.who_asks_most()
+        );
+        let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
+        Some(Finding::new(Code::Starved, self.me(), cause, to_do))
+    }
+}

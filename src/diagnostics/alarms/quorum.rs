@@ -1,0 +1,132 @@
+//! Detects that too few owners or voters are up. Each alarm names the missing nodes.
+
+use std::collections::BTreeSet;
+
+use crate::alarms::Alarms;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::UNHEARD_DOUBT;
+use ringfort_base::time::millis;
+use ringfort_proto::cluster::ring::survives::{Cause, Margin};
+use ringfort_proto::control::State;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_runtime::cluster::status::margin;
+use ringfort_runtime::cluster::view::now_ms;
+
+/// Machines that an alarm names: what is read at a glance.
+const ALARM_NAMES_MAX: usize = 5;
+
+impl Alarms {
+    pub(super) fn of_quorums(&self, state: &State) -> Vec<Finding> {
+        let voters = self.control.group.voters().into_iter().collect();
+        let mut found = of_voters(state, &voters, &self.cluster.live());
+        found.extend(of_owners(state, &self.cluster.reached()));
+        // A node that starts has not heard all of the others yet: they may be on their way.
+        let now_ms = now_ms();
+        if self.cluster.sight().values().any(|seen| seen.is_awaited(now_ms)) {
+            found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
+        }
+        found
+    }
+}
+
+fn of_voters(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> Vec<Finding> {
+    let gone: Vec<NodeId> = voters.difference(live).copied().collect();
+    let mut found = Vec::new();
+    if 2 * gone.len() >= voters.len() {
+        let cause = format!(
+            "{} of the {} machines that decide on settings are missing ({}), so buckets, users and machines cannot be \
+             changed. This alone does not stop devices from reading and writing.",
+            gone.len(),
+            voters.len(),
+            named(state, &gone)
+        );
+        let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find ADDRESS...`. \
+                     Only if they will never come back, run `ringfort recover control`.";
+        found.push(Finding::new(Code::NoControl, Subject::Cluster, cause, to_do));
+    }
+    for voter in &gone {
+        let cause =
+            format!("{} is missing. It is one of the machines that decide on settings.", sentence_of(state, *voter));
+        let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
+        found.push(Finding::new(Code::VoterLost, Subject::Node(*voter), cause, to_do));
+    }
+    found
+}
+
+/// `there`: those that this node reaches.
+fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
+    let Margin { left, cause } = margin(state, there)?;
+    let Cause { partition, owners, need, .. } = cause;
+    let owners_of_it = &state.layout.assignment(partition).read_from().owners;
+    let missing: Vec<NodeId> = owners_of_it.iter().filter(|owner| !there.contains(owner)).copied().collect();
+    // The middle of a sentence, or its beginning.
+    let (lead, some, the) = match missing.as_slice() {
+        [] => (String::new(), "Some", "The"),
+        [_] => (format!("While {} is missing, ", named(state, &missing)), "some", "the"),
+        _ => (format!("While {} are missing, ", named(state, &missing)), "some", "the"),
+    };
+    let to_do = "Start the machines that are down, or repair the network to them.";
+    if left.is_none() {
+        let cause = format!(
+            "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs {need} complete \
+             copies and has only {owners}. Confirmed writes are safe on their disks."
+        );
+        return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
+    }
+    // Where all are there and it is no better the cluster was made so, which the badge says.
+    let everyone = state.members.keys().copied().collect();
+    if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
+        let cause = format!(
+            "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the machines that \
+             are up. Nothing is lost."
+        );
+        return Some(Finding::new(Code::QuorumAtRisk, Subject::Cluster, cause, to_do));
+    }
+    None
+}
+
+fn sentence_of(state: &State, node: NodeId) -> String {
+    let name = state.members.get(&node).map(|member| format!(" ({})", member.name)).unwrap_or_default();
+    format!("Node {node}{name}")
+}
+
+/// For the middle of a sentence, a few of them by name.
+fn named(state: &State, nodes: &[NodeId]) -> String {
+    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| sentence_of(state, *node).replacen('N', "n", 1));
+    let names = names.collect::<Vec<_>>().join(", ");
+    match nodes.len().saturating_sub(ALARM_NAMES_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::{named, of_voters};
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::control::State;
+    use ringfort_proto::diagnostics::alarm::code::Code;
+
+    #[test]
+    fn who_is_missing_is_named_and_a_few_of_many() {
+        let nodes = |ids: std::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
+        let state = State::default();
+        assert_eq!(named(&state, &nodes(2..=3)), "node 2, node 3");
+        assert_eq!(named(&state, &nodes(1..=8)), "node 1, node 2, node 3, node 4, node 5 and 3 more");
+    }
+
+    #[test]
+    fn the_control_plane_needs_more_than_half_of_its_voters() {
+        let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        let codes = |live: &[u64]| {
+            let found = of_voters(&State::default(), &set(&[1, 2, 3]), &set(live));
+            found.iter().map(|finding| finding.key.code).collect::<Vec<_>>()
+        };
+        assert_eq!(codes(&[1, 2, 3]), []);
+        assert_eq!(codes(&[1, 2]), [Code::VoterLost]);
+        assert_eq!(codes(&[1]), [Code::NoControl, Code::VoterLost, Code::VoterLost]);
+    }
+}

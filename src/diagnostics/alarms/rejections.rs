@@ -1,0 +1,79 @@
+//! Detects that many requests of devices are rejected. Usually another alarm names the cause, and this one shows the
+//! effect. Otherwise it names the problem code and the clients. It never quotes a request.
+
+use super::groups;
+use crate::alarms::Alarms;
+use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::rejections::{Fault, ManyRejected};
+
+impl Alarms {
+    pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
+        let (state, many) = (self.control.state(), self.refusals.many_rejected(self.telemetry.of_values()));
+        let (code, fault) = match (&many, failing.first()) {
+            (Some(many), _) => (many.code, many.fault),
+            (None, largest) => (largest?.code.as_str(), Fault::Theirs),
+        };
+        let asks = if matches!(code, "busy" | "too_slow") { self.clients.who_asks_most() } else { String::new() };
+        let named = (!failing.is_empty()).then(|| groups::in_words(failing, &state));
+        let cause: Vec<String> = named.into_iter().chain(many.as_ref().map(|many| in_words(many, &state))).collect();
+        Some(Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &asks, to_do(code, fault)))
+    }
+}
+
+/// Why they were refused, in words that no device chose. A refusal that blames the request may quote a value or a token.
+fn reason(many: &ManyRejected, state: &State) -> Option<String> {
+    match (many.code, many.fault) {
+        (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
+            Some(many.last.clone())
+        }
+        ("no_such_bucket", Fault::Theirs) => {
+            // The groups name a misspelt bucket, once it keeps coming.
+            let name = many.last.split('`').nth(1)?;
+            let removal = Command::RemoveBucket { name: name.to_owned() }.in_words();
+            let was_removed = state.audit_chain(Chain::All).entries().any(|entry| entry.what == removal);
+            was_removed.then(|| format!("bucket `{name}` was removed"))
+        }
+        (_, Fault::Theirs) => None,
+    }
+}
+
+fn in_words(many: &ManyRejected, state: &State) -> String {
+    let ManyRejected { asked, refused, fault, code, times, most, .. } = many;
+    let reason = reason(many, state).map(|reason| format!(" ({reason})")).unwrap_or_default();
+    let percent = refused.saturating_mul(100) / (*asked).max(1);
+    let whose = match fault {
+        Fault::Ours => "though nothing was wrong with them",
+        Fault::Theirs => "for what was asked",
+    };
+    let most = most.filter(|(_, count)| count.saturating_mul(2) > *times);
+    let most = most.map(|(from, _)| format!(", most of these from {from}")).unwrap_or_default();
+    format!(
+        "In the last minute {refused} of {asked} requests of devices ({percent} %) were refused, {whose}: {times} with `{code}`\
+         {reason}{most}."
+    )
+}
+
+fn to_do(code: &str, fault: Fault) -> &'static str {
+    match (code, fault) {
+        ("busy" | "too_slow", _) => "Look who asks so much, spread it over more machines, or add one.",
+        ("connections_of_one_address" | "connections_full", _) => {
+            "Look which program there opens connections and does not end them."
+        }
+        ("tls_handshake", _) => {
+            "Look whether these devices trust the authority that `ringfort ca` prints, or the certificate that is configured, and ask for \
+             a name that it has."
+        }
+        ("no_such_bucket", _) => {
+            "Give these devices the name of a bucket that is there (`ringfort bucket list`). If it was there, `ringfort timeline` says who \
+             removed it."
+        }
+        (_, Fault::Ours) => "Look at the other alarms, then in `ringfort logs --level warn`.",
+        (_, Fault::Theirs) => {
+            "Look at what these devices send: their configuration or their release is wrong. The answer that they get names the mistake."
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Detects directories that were removed or replaced after this node opened them.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use crate::alarms::Alarms;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_store::roots::Taken;
+
+/// `gone`: where it was.
+pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
+    let (what, to_do) = match is_mounted_over(Path::new(gone)) {
+        true => (
+            "is hidden: another file system was mounted over it",
+            "Unmount that one. Do not restart the node before: it would not find its data.",
+        ),
+        false => (
+            "was removed or renamed",
+            "Do not stop Ringfort here. If the directory was renamed, rename it back. If it was deleted, run `ringfort \
+             leave` here and wait until the data is copied; do not stop any other machine until then.",
+        ),
+    };
+    let cause = format!(
+        "{gone} {what} while the node runs. Ringfort can use the data there only until it stops. New writes are refused here."
+    );
+    Finding::new(Code::FilesGone, me, cause, to_do)
+}
+
+/// Whether what is there now is the root of a file system.
+fn is_mounted_over(path: &Path) -> bool {
+    let device = |path: &Path| path.metadata().map(|there| there.dev()).ok();
+    let (here, above) = (device(path), path.parent().and_then(device));
+    here.is_some() && above.is_some() && here != above
+}
+
+impl Alarms {
+    /// A file that is gone while the directories are there.
+    pub(super) fn file_taken(&self) -> Option<Finding> {
+        let health = self.disk.health();
+        if health.gone.is_some() {
+            return None;
+        }
+        let has_others = self.control.state().layout.has_others(self.cluster.who.node);
+        let gone = match has_others {
+            true => {
+                "If it is gone, leave this node running until all others are up and nothing else is wrong, then restart it \
+                 and stop no other one meanwhile: it fetches from them what it lost."
+            }
+            false => {
+                "If it is gone, save what is stored with `ringfort export` before this node is stopped: no other one has it, \
+                 and its next start goes on without that file only after `ringfort doctor --accept-loss`."
+            }
+        };
+        let cause = match health.taken? {
+            Taken::Journal(path) => format!(
+                "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to it when \
+                 this process ends; copies on other machines are whole. New writes are refused here.",
+                path.display()
+            ),
+            Taken::Index(path) => format!(
+                "{} was removed or renamed while the node runs: what is in it can be read here only where this process has it \
+                 open, and is refused otherwise; copies on other machines are whole. All else goes on.",
+                path.display()
+            ),
+        };
+        let to_do = format!("If it was renamed, put it back. {gone}");
+        Some(Finding::new(Code::FilesGone, Subject::Node(self.cluster.who.node), cause, to_do))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::{is_mounted_over, of_roots};
+    use ringfort_proto::diagnostics::alarm::Subject;
+
+    #[test]
+    fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {
+        assert!(is_mounted_over(Path::new("/proc")) && !is_mounted_over(Path::new("/usr/bin")));
+        let told = |path: &str| of_roots(path, Subject::Cluster);
+        assert!(told("/proc").cause.contains("another file system was mounted over it while the node runs"));
+        assert!(told("/proc").to_do.starts_with("Unmount that one."));
+        assert!(
+            told("/nowhere/journal").cause.starts_with("/nowhere/journal was removed or renamed while the node runs")
+        );
+    }
+}

@@ -1,0 +1,229 @@
+//! Drives `proto::diagnostics::availability`: looks each second whether all data can be read and written through this
+//! machine, keeps the record in `blackbox/availability.json`, and merges the records of all machines.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{fmt, fs};
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::blackbox;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_features::sinks::SinkService;
+use ringfort_proto::cluster::ring::survives;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::availability::{Record, Since, Span, Summary};
+use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::event::lasting;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+
+const TICK: Duration = Duration::from_secs(1);
+/// After a longer time between two looks the process was frozen or asleep, and saw nothing.
+const AWAY_MS: u64 = 5000;
+/// A machine that is killed loses this much of its record.
+const SAVE_EVERY: Duration = Duration::from_secs(10);
+/// How long the overview shows one result: it is drawn every second.
+const CACHED: Duration = Duration::from_secs(10);
+/// Outages that a view lists.
+const OUTAGES_MAX: usize = 200;
+/// A machine with one of these takes no writes.
+const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
+
+pub struct Availability {
+    file: PathBuf,
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    disk: Arc<DataDisk>,
+    sinks: Arc<SinkService>,
+    stopping: Stopping,
+    record: Mutex<Record>,
+    is_up: AtomicBool,
+    cached: Mutex<Option<(Instant, AvailabilityView)>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct AvailabilityView {
+    /// The share of the time in which all data could be read and written.
+    pub percent: f64,
+    pub since: String,
+    pub until: String,
+    pub down_s: u64,
+    pub outage_count: usize,
+    /// The latest first.
+    pub outages: Vec<OutageView>,
+    /// Time that only these machines saw counts as down.
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub struct OutageView {
+    pub at: String,
+    pub seconds: u64,
+    pub cause: String,
+}
+
+/// As the text of a mail.
+impl fmt::Display for AvailabilityView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "Availability since {}: {} %.", self.since, self.percent)?;
+        self.outages
+            .iter()
+            .try_for_each(|it| writeln!(f, "Outage at {}, for {}: {}.", it.at, lasting(it.seconds * 1000), it.cause))
+    }
+}
+
+impl Availability {
+    /// Reads the record. One that cannot be read begins anew.
+    pub fn open(runtime: &Runtime, sinks: Arc<SinkService>) -> Self {
+        let file = runtime.disk.dir().join(blackbox::DIR).join("availability.json");
+        let record =
+            Mutex::new(fs::read(&file).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default());
+        Self {
+            file,
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            disk: runtime.disk.clone(),
+            sinks,
+            stopping: runtime.stopping.clone(),
+            record,
+            is_up: AtomicBool::new(false),
+            cached: Mutex::default(),
+        }
+    }
+
+    /// Looks until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (mut looked_ms, mut saved, mut saving) = (None, time::mono(), None::<tokio::task::JoinHandle<()>>);
+        loop {
+            let (boot_ms, now_ms, cause) = (time::since_boot_ms(), self.cluster.time_ms(), self.obstacle());
+            let was_watching = looked_ms.replace(boot_ms).is_some_and(|before| boot_ms - before <= AWAY_MS);
+            self.is_up.store(cause.is_none(), Ordering::Relaxed);
+            let since = if was_watching { Since::Watching } else { Since::Away };
+            let is_new = !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
+            let stops = self.stopping.has_begun();
+            // In a task of its own: a disk that hangs must not look like a machine that was away.
+            if (is_new || stops || saved.elapsed() >= SAVE_EVERY) && saving.as_ref().is_none_or(|it| it.is_finished()) {
+                (saved, saving) =
+                    (time::mono(), Some(worker::spawn("saving the availability", Arc::clone(&self).save())));
+            }
+            if stops {
+                return;
+            }
+            tokio::select! {
+                () = self.stopping.begun() => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Without a sync: the other machines have seen the same time.
+    async fn save(self: Arc<Self>) {
+        let (file, record, doing) = (self.file.clone(), self.record(), "saving the availability");
+        let write = move || {
+            let next = file.with_extension("next");
+            let written =
+                fs::write(&next, serde_json::to_vec(&record).unwrap_or_default()).and_then(|()| fs::rename(next, file));
+            written.map_err(|source| NodeError::Io { doing, source })
+        };
+        if let Err(error) = worker::block(doing, write).await {
+            tracing::debug!(%error, "the record of availability is not saved");
+        }
+    }
+
+    /// Why some data cannot be read or written through this machine now.
+    fn obstacle(&self) -> Option<String> {
+        let (state, sight, health) = (self.control.state(), self.cluster.sight(), self.disk.health());
+        if state.unfinished_restores().any(|restore| !restore.closed.is_empty()) {
+            return Some("a restore kept buckets closed".to_owned());
+        }
+        if !self.sinks.full_logs().is_empty() {
+            return Some("a change log was full, so its bucket took no writes".to_owned());
+        }
+        let cannot_write = |node: &NodeId| match sight.get(node).and_then(|seen| seen.news.as_ref()) {
+            _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
+            news => news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
+        };
+        let (stuck, able): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+            self.cluster.serving().into_iter().partition(cannot_write);
+        let margins = survives::survives(&state.layout, &able, &state.user_numbers());
+        if [margins.strict, margins.weak].into_iter().flatten().all(|it| it.machines.left.is_some()) {
+            return None;
+        }
+        let names = |wanted: &dyn Fn(&NodeId) -> bool| {
+            let members = state.members.keys().filter(|node| wanted(node)).filter_map(|node| state.member(*node));
+            members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
+        };
+        let parts = [
+            (names(&|node| !able.contains(node) && !stuck.contains(node)), "did not serve"),
+            (names(&|node| stuck.contains(node)), "could not write to disk"),
+        ];
+        let parts: Vec<_> =
+            parts.into_iter().filter(|(who, _)| !who.is_empty()).map(|(who, what)| format!("{who} {what}")).collect();
+        Some(if parts.is_empty() { "too few copies were complete".to_owned() } else { parts.join(", and ") })
+    }
+
+    pub fn record(&self) -> Record {
+        self.record.lock().clone()
+    }
+
+    /// By the records of all machines.
+    pub async fn view(&self) -> AvailabilityView {
+        let (records, unanswered) =
+            self.cluster.ask_all(Question::Availability, ASK_WITHIN, async { self.record() }).await;
+        let summary = Summary::of(&records, self.cluster.time_ms());
+        let outage = |span: &Span| OutageView {
+            at: time::rfc3339(span.from_ms),
+            seconds: (span.to_ms - span.from_ms).div_ceil(1000),
+            cause: span.cause.clone().unwrap_or_default(),
+        };
+        AvailabilityView {
+            percent: summary.percent(),
+            since: time::rfc3339(summary.from_ms),
+            until: time::rfc3339(summary.to_ms),
+            down_s: summary.down_ms().div_ceil(1000),
+            outage_count: summary.outages.len(),
+            outages: summary.outages.iter().rev().take(OUTAGES_MAX).map(outage).collect(),
+            unanswered,
+        }
+    }
+
+    /// The same, up to a few seconds old.
+    pub async fn recent_view(&self) -> AvailabilityView {
+        if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHED) {
+            return view;
+        }
+        let view = self.view().await;
+        *self.cached.lock() = Some((time::mono(), view.clone()));
+        view
+    }
+}
+
+impl Subsystem for Availability {
+    fn gauges(&self) -> Vec<Gauge> {
+        let value = self.is_up.load(Ordering::Relaxed).into();
+        vec![Gauge {
+            name: "ringfort_available",
+            help: "1 if all data can be read and written through this machine.",
+            value,
+        }]
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::of_all_machines("availability", async { json!(self.view().await) }))
+    }
+}

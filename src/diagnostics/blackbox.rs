@@ -1,0 +1,496 @@
+//! The black box keeps a node's logbooks on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
+//! to the next two nodes of the committed layout, preferring other zones. They store them under
+//! `blackbox/peers/NODE/BOOK`. Sending resumes behind the receiver's last line. New lines go out at once, and
+//! an idle machine still sends its figures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+pub mod figures;
+pub mod holders;
+pub mod last_minutes;
+
+use tokio::sync::watch;
+
+use crate::logs;
+use crate::logs::Logs;
+use crate::timeline::TIMELINE_DIR;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOOK_SEGMENT_BYTES, BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX};
+use ringfort_base::time;
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::logline;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::drill::spare;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::logbook::read::{Everything, ReadFrom, Reader, Want};
+use ringfort_store::logbook::{Bounds, Writer};
+use ringfort_store::partition::open::DiskStore;
+
+/// Bytes of the log in the box of one watched node: hundreds of thousands of lines.
+const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
+/// Bytes of the indexes in the box of one watched node, far above what those books need.
+const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
+/// Bytes of each other book in the box of one watched node.
+const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
+/// Nodes that keep the books of one.
+const WATCHERS: usize = 2;
+/// Bytes of a book that are sent to one who keeps it at a time, once in [`BOX_EVERY`].
+const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
+/// Between two times: what was logged before a sudden death reaches others unless it is of this last moment.
+const BOX_EVERY: Duration = Duration::from_millis(500);
+/// Bytes of a book that are sent to one who begins to keep it, or fell far behind: the last minutes, not all weeks.
+const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// How long one who did not take lines is left alone.
+const BOX_AGAIN: Duration = Duration::from_secs(5);
+/// Lines that are taken from another node at a time.
+const BOX_LINES_MAX: usize = 4096;
+
+/// Where books are, under the data directory.
+pub const DIR: &str = "blackbox";
+/// Where other nodes' books are, under `blackbox`.
+pub(super) const PEERS_DIR: &str = "peers";
+
+/// Books that are sent; each is a directory under `blackbox`, whose lines begin as those of a log do.
+pub(super) const BOOKS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
+
+// All that is kept of one node: its books, their indexes, its crash reports.
+const _: () = assert!(
+    BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX
+);
+
+struct Open {
+    writer: Writer,
+    /// The stamp of its last line.
+    last: Option<u64>,
+}
+
+/// How far one who keeps a book has come.
+#[derive(Debug, Clone, Copy, Default)]
+struct Progress {
+    /// Where to read on here; none before it was asked.
+    position: Option<u64>,
+    not_before: Option<Instant>,
+}
+
+/// What is sent at a time.
+struct Tail {
+    lines: Vec<Blob>,
+    next: u64,
+    ended: bool,
+}
+
+/// Sends this node's logs to other nodes, and keeps theirs.
+pub struct BlackBox {
+    closing: Stopping,
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    store: Arc<DiskStore>,
+    telemetry: Arc<Telemetry>,
+    open: Arc<Mutex<BTreeMap<(NodeId, &'static str), Open>>>,
+    filled: watch::Sender<u64>,
+    logs: OnceLock<Logs>,
+}
+
+impl BlackBox {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            closing: runtime.closing.clone(),
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            store: runtime.store.clone(),
+            telemetry: runtime.telemetry.clone(),
+            open: Arc::default(),
+            filled: watch::Sender::default(),
+            logs: OnceLock::default(),
+        }
+    }
+
+    /// Sends the tails of this node's books to those who keep them, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let Some(logs) = self.logs().cloned() else { return };
+        let (mut written, mut moved, mut filled) = (logs.written(), self.control.moved(), self.filled.subscribe());
+        let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
+        loop {
+            written.mark_unchanged();
+            moved.mark_unchanged();
+            filled.mark_unchanged();
+            let watchers = watchers(self.cluster.who.node, &self.control.state());
+            far.retain(|(node, _), _| watchers.contains(node));
+            let mut all_sent = true;
+            for watcher in watchers.iter().filter(|_| !spare::skips_blackbox()) {
+                for book in BOOKS {
+                    let progress = far.entry((*watcher, book)).or_default();
+                    all_sent &= self.send_tail(*watcher, book, progress).await;
+                }
+            }
+            let rest = async {
+                if all_sent && !spare::skips_blackbox() {
+                    tokio::select! {
+                        _again = written.changed() => {}
+                        _again = moved.changed() => {}
+                        _again = filled.changed() => {}
+                    }
+                }
+                // What comes at once goes at once.
+                tokio::time::sleep(BOX_EVERY).await;
+            };
+            tokio::select! {
+                () = self.closing.begun() => return,
+                () = rest => {}
+            }
+        }
+    }
+
+    /// Sends what is next; whether the other one has all of the book then.
+    async fn send_tail(&self, to: NodeId, book: &'static str, progress: &mut Progress) -> bool {
+        if progress.not_before.is_some_and(|not_before| time::mono() < not_before) {
+            return false;
+        }
+        let sent = self.try_send_tail(to, book, progress).await;
+        progress.not_before = sent.is_none().then(|| time::mono() + BOX_AGAIN);
+        if sent.is_none() {
+            // It may be another one by then, or have lost what it had.
+            progress.position = None;
+        }
+        sent.unwrap_or(false)
+    }
+
+    /// `None` where the other one did not answer or refused, or the own book cannot be read.
+    async fn try_send_tail(&self, to: NodeId, book: &'static str, progress: &mut Progress) -> Option<bool> {
+        let reader = logs::reader(self.blackbox_dir().join(book));
+        if reader.bytes().ok()? == 0 {
+            return Some(true);
+        }
+        let (position, mut known) = (progress.position, None);
+        if position.is_none() {
+            let Ok(DiagnosisResponse::BookEnd(end)) =
+                self.cluster.diagnose(to, &DiagnosisRequest::BookEnd { book: book.to_owned() }, ASK_WITHIN).await
+            else {
+                return None;
+            };
+            known = end;
+        }
+        let read = worker::block(READING, move || {
+            let position = position.map_or_else(|| position_behind(&reader, known), Ok);
+            position
+                .and_then(|position| tail(&reader, position))
+                .map_err(|source| NodeError::Io { doing: READING, source })
+        });
+        let Tail { lines, next, ended } = read.await.ok()?;
+        if !lines.is_empty() {
+            let Ok(DiagnosisResponse::BookEnd(_)) = self
+                .cluster
+                .diagnose(to, &DiagnosisRequest::KeepLines { book: book.to_owned(), lines }, ASK_WITHIN)
+                .await
+            else {
+                return None;
+            };
+        }
+        progress.position = Some(next);
+        Some(ended)
+    }
+
+    /// There is something new in a book beside the log.
+    pub(crate) fn fill_box(&self) {
+        self.filled.send_modify(|times| *times += 1);
+    }
+
+    pub(crate) fn blackbox_dir(&self) -> PathBuf {
+        self.disk.dir().join(DIR)
+    }
+
+    /// Where a book of another node is kept here.
+    pub(crate) fn box_of(&self, node: NodeId, book: &str) -> PathBuf {
+        self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(book)
+    }
+
+    /// How far a book of a node is kept here.
+    pub async fn box_end(&self, from: NodeId, book: String) -> DiagnosisResponse {
+        self.with_box(from, book, |open| DiagnosisResponse::BookEnd(open.last)).await
+    }
+
+    /// Keeps lines of another node.
+    pub async fn keep_lines(&self, from: NodeId, book: String, lines: Vec<Blob>) -> DiagnosisResponse {
+        if lines.len() > BOX_LINES_MAX || self.disk.check_space().is_err() {
+            return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
+        }
+        let append = move |open: &mut Open| {
+            // A page that comes twice has the last line of the box in it.
+            let is_last = |line: &Blob| logs::read_mark(&line.0).is_some_and(|mark| Some(mark.stamp) == open.last);
+            let known = lines.iter().position(is_last).map_or(0, |at| at + 1);
+            for line in lines.into_iter().skip(known) {
+                // Its own lines only, and none that is here already.
+                let mark =
+                    logs::read_mark(&line.0).filter(|mark| open.last.is_none_or(|last| follows(mark.stamp, last)));
+                let is_own = logline::head(&line.0).is_some_and(|head| head.key.node == from);
+                let Some(mark) = mark.filter(|_| is_own) else { continue };
+                if open.writer.append(&mark, &line.0).is_err() {
+                    return DiagnosisResponse::Refused("lines of another node could not be written".to_owned());
+                }
+                open.last = Some(mark.stamp);
+            }
+            match open.writer.flush() {
+                Ok(()) => DiagnosisResponse::BookEnd(open.last),
+                Err(_full) => DiagnosisResponse::Refused("lines of another node could not be written".to_owned()),
+            }
+        };
+        self.with_box(from, book, append).await
+    }
+
+    /// Does something with the box of another node; opens it where it is not.
+    async fn with_box(
+        &self,
+        of: NodeId,
+        book: String,
+        work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
+    ) -> DiagnosisResponse {
+        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
+        let (boxes, dir, peers) = (Arc::clone(&self.open), self.box_of(of, book), self.blackbox_dir().join(PEERS_DIR));
+        let done = worker::block("keeping lines of another node", move || {
+            let mut boxes = boxes.lock();
+            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, book)) {
+                let opened =
+                    open(&dir, book).map_err(|source| NodeError::Io { doing: "opening a black box", source })?;
+                vacant.insert(opened);
+                // More than there can be: the oldest one goes.
+                if let Some(gone) = make_room(&peers, of) {
+                    boxes.retain(|(node, _), _| *node != gone);
+                }
+            }
+            Ok(boxes.get_mut(&(of, book)).map_or(DiagnosisResponse::Nothing, work))
+        });
+        done.await.unwrap_or(DiagnosisResponse::Nothing)
+    }
+
+    /// Keeps the log of this process in the data directory; the first word counts.
+    pub fn keep_log(&self, logs: &Logs) {
+        if let Err(error) = logs.keep(&self.blackbox_dir().join(logs::LOG_DIR), self.cluster.who.node) {
+            tracing::error!(%error, "the log cannot be kept on disk; it goes to standard error only");
+        }
+        self.cluster.stamp_with(Arc::new(logs.clone()));
+        let _already_kept = self.logs.set(logs.clone());
+    }
+
+    /// The log of this process; none in tools and tests that keep none.
+    #[must_use]
+    pub(crate) fn logs(&self) -> Option<&Logs> {
+        self.logs.get()
+    }
+}
+
+/// See [`tail`].
+const READING: &str = "reading the own books";
+
+/// Whether a line with this stamp is new to a box that ends with `last`. A much lower one is: the sender's clock was set back.
+fn follows(stamp: u64, last: u64) -> bool {
+    stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
+}
+
+/// Where to go on for a box that ends with this stamp. Only positions give the order of a book: a wrong clock upsets the stamps.
+fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
+    let Some(known) = known else { return Ok(0) };
+    // That very line, or the one before it if a power cut took it.
+    for since in [known, 0] {
+        let want = Want { since, until: known, lines_max: 1, ..Want::default() };
+        if let Some(line) = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything)?.lines.first() {
+            return Ok(line.position + line.bytes.len() as u64 + 1);
+        }
+    }
+    Ok(0)
+}
+
+fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
+    let from = position.max(reader.end()?.saturating_sub(BOX_TAIL_BYTES_MAX));
+    let want = Want { bytes_max: BOX_PAGE_BYTES_MAX, lines_max: BOX_LINES_MAX, ..Want::default() };
+    let page = reader.page(ReadFrom::From(from), &want, &Everything)?;
+    let lines = page.lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
+    Ok(Tail { lines, next: page.next, ended: page.ended })
+}
+
+fn open(dir: &Path, book: &str) -> io::Result<Open> {
+    let total_bytes = if book == logs::LOG_DIR { BOX_LOG_BYTES_MAX } else { BOX_OTHER_BYTES_MAX };
+    let bounds = Bounds { segment_bytes: BOOK_SEGMENT_BYTES.min(total_bytes / 4), total_bytes };
+    let writer = Writer::open(dir, bounds, logs::read_mark)?;
+    let last = writer.reader().tail(1)?.first().map(|line| line.mark.stamp);
+    Ok(Open { writer, last })
+}
+
+/// Removes the box that was written to longest ago, where there are too many. Whose it was.
+fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
+    let written = |dir: &Path| {
+        let files = BOOKS.iter().filter_map(|book| std::fs::read_dir(dir.join(book)).ok()).flatten().flatten();
+        files.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
+    };
+    let mut boxes: Vec<_> = std::fs::read_dir(peers)
+        .ok()?
+        .filter_map(|entry| {
+            let node = NodeId(entry.ok()?.file_name().to_str()?.parse().ok()?);
+            Some((written(&peers.join(node.to_string())), node))
+        })
+        .collect();
+    if boxes.len() <= BOXES_MAX {
+        return None;
+    }
+    boxes.sort();
+    let (_, oldest) = boxes.into_iter().find(|(_, node)| *node != but)?;
+    // What stays is tried again with the next box.
+    let _stays = std::fs::remove_dir_all(peers.join(oldest.to_string()));
+    Some(oldest)
+}
+
+/// Who keeps the books of a node: the next two that own something, those of other zones first.
+pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
+    let owns = |node: &NodeId| state.layout.lists(*node);
+    let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+    let others: Vec<(NodeId, &str)> = members
+        .filter(|(node, _)| **node != me && owns(node))
+        .map(|(node, member)| (*node, member.zone.as_str()))
+        .collect();
+    let zone = state.members.get(&me).map_or("", |member| member.zone.as_str());
+    next_of(me, zone, &others)
+}
+
+fn next_of(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<NodeId> {
+    let mut others = others.to_vec();
+    // Behind this node first, then round to the lowest.
+    others.sort_by_key(|(node, theirs)| (*theirs == zone, *node < me, *node));
+    let mut zones = BTreeSet::new();
+    let (first, rest): (Vec<_>, Vec<_>) = others.into_iter().partition(|(_, zone)| zones.insert(*zone));
+    first.into_iter().chain(rest).map(|(node, _)| node).take(WATCHERS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::BOX_INDEX_BYTES_MAX;
+    use super::{make_room, next_of, open, position_behind, tail};
+    use crate::logs;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_proto::diagnostics::logline::{Level, Record};
+
+    #[test]
+    fn the_next_two_keep_the_books_and_those_of_other_zones_before_all() {
+        let next = |me: u64, zone: &str, others: &[(u64, &'static str)]| {
+            let others: Vec<_> = others.iter().map(|(node, zone)| (NodeId(*node), *zone)).collect();
+            next_of(NodeId(me), zone, &others).into_iter().map(|node| node.0).collect::<Vec<_>>()
+        };
+        assert_eq!(next(2, "a", &[(1, "a"), (3, "a"), (4, "a")]), [3, 4]);
+        assert_eq!(next(4, "a", &[(1, "a"), (2, "a"), (3, "a")]), [1, 2]);
+        assert_eq!(next(1, "a", &[(2, "a"), (3, "b"), (4, "b"), (5, "c")]), [3, 5]);
+        assert_eq!(next(1, "a", &[(2, "a"), (3, "b"), (4, "a")]), [3, 2]);
+        assert_eq!(next(1, "a", &[(2, "a")]), [2]);
+        assert_eq!(next(1, "a", &[]), Vec::<u64>::new());
+    }
+
+    #[test]
+    fn a_tail_goes_on_behind_what_the_other_one_has() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut book = open(&dir.path().join("log"), "log").unwrap();
+        for n in 1..=20_000 {
+            let record = Record {
+                stamp: Stamp(n),
+                node: NodeId(1),
+                n,
+                level: Level::Info,
+                target: "t".to_owned(),
+                message: "x".repeat(300),
+                fields: std::collections::BTreeMap::new(),
+                spans: Vec::new(),
+            };
+            let line = record.encode();
+            book.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+        }
+        book.writer.flush().unwrap();
+        let reader = book.writer.reader();
+        let (mut position, mut got, mut begun) = (0, 0, None);
+        let known = loop {
+            let tail = tail(&reader, position).unwrap();
+            begun = begun.or_else(|| logs::read_mark(&tail.lines[0].0).map(|mark| mark.stamp));
+            got += tail.lines.len();
+            position = tail.next;
+            if tail.ended {
+                break logs::read_mark(&tail.lines.last().unwrap().0).unwrap().stamp;
+            }
+        };
+        assert!(begun.unwrap() > 1, "not all weeks");
+        assert_eq!((known, got as u64), (20_000, 20_001 - begun.unwrap()));
+        let again = tail(&reader, position_behind(&reader, Some(19_998)).unwrap()).unwrap();
+        assert_eq!((again.lines.len(), again.ended), (2, true));
+    }
+
+    #[test]
+    fn what_is_kept_of_one_node_has_a_bound_however_much_it_says() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut kept = 0;
+        for (book, said, bound) in
+            [("log", 36 << 20, 31 << 20), ("timeline", 9 << 20, 8 << 20), ("figures", 9 << 20, 8 << 20)]
+        {
+            let mut open = open(&dir.path().join(book), book).unwrap();
+            let (mut n, mut bytes) = (0, 0_u64);
+            let of_book = || -> u64 {
+                let files = std::fs::read_dir(dir.path().join(book)).unwrap();
+                files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
+            };
+            let mut most = 0;
+            while bytes < said {
+                n += 1;
+                let record = Record {
+                    stamp: Stamp(n),
+                    node: NodeId(1),
+                    n,
+                    level: Level::Info,
+                    target: "t".to_owned(),
+                    message: "x".repeat(8000),
+                    fields: std::collections::BTreeMap::new(),
+                    spans: Vec::new(),
+                };
+                let line = record.encode();
+                open.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+                bytes += line.len() as u64;
+                if n % 100 == 0 {
+                    open.writer.flush().unwrap();
+                    most = most.max(of_book());
+                }
+            }
+            assert!(most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3, "{book}: {most} bytes");
+            kept += most;
+        }
+        assert!(kept + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX, "{kept} bytes");
+    }
+
+    #[test]
+    fn the_box_that_was_written_to_longest_ago_goes_where_there_are_too_many() {
+        let dir = tempfile::tempdir().unwrap();
+        let peers = dir.path().join("peers");
+        for node in 1..=BOXES_MAX as u64 {
+            open(&peers.join(node.to_string()).join("log"), "log").unwrap();
+        }
+        assert_eq!(make_room(&peers, NodeId(1)), None);
+        open(&peers.join("99").join("log"), "log").unwrap();
+        let gone = make_room(&peers, NodeId(99)).unwrap();
+        assert!(gone != NodeId(99) && !peers.join(gone.to_string()).exists());
+    }
+}

@@ -1,0 +1,268 @@
+//! Writes a sample of [`ringfort_proto::diagnostics::figures`] to `blackbox/figures` every ten seconds. The black box
+//! copies it to peers. A full or slow disk loses samples and blocks nothing.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::blackbox::{BOOKS, BlackBox};
+use crate::{logs, series};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, RUNTIME_BEAT};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::judge;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
+use ringfort_proto::diagnostics::figures::{Figure, Look};
+use ringfort_proto::diagnostics::logline;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_runtime::drill::spare;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::procfs;
+use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
+use ringfort_runtime::worker;
+use ringfort_store::logbook::{Bounds, Writer};
+
+/// Between two looks at the figures that explain an end: whatever grows until it ends a process does so over several of
+/// them, and a day of them is 5 MiB.
+const FIGURES_EVERY: Duration = Duration::from_secs(10);
+/// Bytes of the figures of one node on its disk: three days.
+const FIGURES_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes of one of its segments: the oldest sixteenth goes at once.
+const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
+
+/// Under `blackbox`.
+pub const FIGURES_DIR: &str = "figures";
+
+const BOUNDS: Bounds = Bounds { segment_bytes: FIGURES_SEGMENT_BYTES, total_bytes: FIGURES_BOOK_BYTES };
+
+/// See [`Book`].
+const WRITING: &str = "writing the figures";
+
+/// The kinds of requests, in the order in which they are counted.
+const RATES: [Figure; OPERATION_COUNT] =
+    [Figure::Gets, Figure::Puts, Figure::Deletes, Figure::Lists, Figure::Batches, Figure::Others];
+
+/// Reads and writes: where they are among the kinds, and their latencies.
+const LATENCIES: [(usize, Figure, u64); 4] =
+    [(0, Figure::GetP50, 50), (0, Figure::GetP99, 99), (1, Figure::PutP50, 50), (1, Figure::PutP99, 99)];
+
+/// What rates are counted from.
+struct Before {
+    at: Instant,
+    operations: [Counts; OPERATION_COUNT],
+    syncs: Vec<u64>,
+    disk_free: Option<u64>,
+}
+
+/// The book, and the number of its next line.
+struct Book {
+    writer: Writer,
+    next: u64,
+}
+
+impl BlackBox {
+    /// Looks every [`FIGURES_EVERY`], until the node stops.
+    pub async fn run_figures(self: Arc<Self>) {
+        if self.logs().is_none() {
+            return;
+        }
+        let (mut before, mut book) = (self.counted(), None);
+        loop {
+            let lag = tokio::select! {
+                () = self.closing.begun() => return,
+                lag = late_in(FIGURES_EVERY) => lag,
+            };
+            if spare::skips_blackbox() {
+                continue;
+            }
+            let now = self.counted();
+            let mut figures = self.figures_since(&before, &now);
+            figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
+            before = now;
+            let (node, dir, kept) = (self.cluster.who.node, self.blackbox_dir().join(FIGURES_DIR), book.take());
+            let look = Look { stamp: Stamp(self.cluster.stamp()), figures };
+            let written = worker::block(WRITING, move || {
+                write(kept, dir, node, look).map_err(|source| NodeError::Io { doing: WRITING, source })
+            });
+            match written.await {
+                Ok(written) => {
+                    book = Some(written);
+                    self.fill_box();
+                }
+                Err(error) => tracing::warn!(%error, "the figures of the last seconds are not on disk"),
+            }
+        }
+    }
+
+    fn counted(&self) -> Before {
+        let syncs = self.store.journal().stats().took.iter().map(|count| count.load(Ordering::Relaxed));
+        Before {
+            at: time::mono(),
+            operations: self.telemetry.counts(),
+            syncs: syncs.collect(),
+            disk_free: self.disk.space().map(|space| space.free),
+        }
+    }
+
+    /// All but what takes a look at files.
+    fn figures_since(&self, before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
+        let mut figures = figures_between(before, now);
+        figures.extend([
+            (Figure::Load, f64::from(self.cluster.own_load().load)),
+            (Figure::Overlay, self.store.overlay_bytes() as f64),
+            (Figure::Inside, self.permits.inside_now() as f64),
+            (Figure::Lanes, self.cluster.waiting_for_others() as f64),
+            (Figure::Tasks, worker::running() as f64),
+        ]);
+        figures
+    }
+
+    /// The last lines of a book here, or of what is kept here for another node.
+    pub async fn book_tail(&self, of: Option<NodeId>, book: &str, lines_max: u32) -> DiagnosisResponse {
+        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
+        let dir = of.map_or_else(|| self.blackbox_dir().join(book), |node| self.box_of(node, book));
+        let lines_max = usize::try_from(lines_max).map_or(BOOK_PAGE_LINES_MAX, |lines| lines.min(BOOK_PAGE_LINES_MAX));
+        let read = worker::block("reading a book", move || {
+            let tail = logs::reader(dir).tail(lines_max);
+            tail.map_err(|source| NodeError::Io { doing: "reading a book", source })
+        });
+        read.await.map_or(DiagnosisResponse::Nothing, |lines| {
+            DiagnosisResponse::BookTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
+        })
+    }
+}
+
+/// Rests for so long; returns by how much the runtime was late at the most meanwhile.
+async fn late_in(rest: Duration) -> Duration {
+    let (end, mut late) = (time::mono() + rest, Duration::ZERO);
+    loop {
+        let due = time::mono() + RUNTIME_BEAT;
+        if due > end {
+            return late;
+        }
+        tokio::time::sleep_until(due.into()).await;
+        late = late.max(due.elapsed());
+    }
+}
+
+fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
+    let seconds = now.at.saturating_duration_since(before.at).as_secs_f64().max(0.001);
+    let per_second = |count: u64| count as f64 / seconds;
+    let since = |class: usize| {
+        let pairs = before.operations.iter().zip(&now.operations);
+        let of = |counts: &Counts| counts.classes.get(class).copied().unwrap_or_default();
+        pairs.map(|(before, now)| of(now).saturating_sub(of(before))).sum::<u64>()
+    };
+    let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
+    let pairs = before.operations.iter().zip(&now.operations);
+    let rates = pairs.map(|(before, now)| per_second(all(now).saturating_sub(all(before))));
+    let mut figures: BTreeMap<Figure, f64> = RATES.into_iter().zip(rates).collect();
+    figures.insert(Figure::Refused, per_second(since(3)));
+    figures.insert(Figure::Failed, per_second(since(4)));
+    for (operation, figure, percent) in LATENCIES {
+        let (Some(before), Some(now)) = (before.operations.get(operation), now.operations.get(operation)) else {
+            continue;
+        };
+        let mut latency = [0; LATENCY_BUCKETS];
+        let pairs = before.latency.iter().zip(&now.latency);
+        latency.iter_mut().zip(pairs).for_each(|(count, (before, now))| *count = now.saturating_sub(*before));
+        figures.extend(series::quantile_us(&latency, percent).map(|us| (figure, us as f64)));
+    }
+    let syncs: Vec<u64> =
+        before.syncs.iter().zip(&now.syncs).map(|(before, now)| now.saturating_sub(*before)).collect();
+    figures.extend(judge::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
+    if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
+        figures.extend([(Figure::DiskFree, now as f64), (Figure::DiskRate, (now as f64 - before as f64) / seconds)]);
+    }
+    figures
+}
+
+/// Looks at what has to be read, and writes all of it.
+fn write(book: Option<Book>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<Book> {
+    let mut book = book.map_or_else(|| open(dir), Ok)?;
+    let (me, mut look) = (std::process::id(), look);
+    let memory = procfs::memory(me, None);
+    let read = [
+        (Figure::Memory, memory.resident),
+        (Figure::MachineFree, memory.machine_free),
+        (Figure::OpenFiles, procfs::open_files(me)),
+    ];
+    look.figures.extend(read.into_iter().filter_map(|(figure, value)| Some((figure, value? as f64))));
+    let line = look.to_record(node, book.next).encode();
+    let mark = logs::read_mark(&line).unwrap_or_default();
+    book.writer.append(&mark, &line)?;
+    // Not synced: others have it before a disk would.
+    book.writer.flush()?;
+    book.next += 1;
+    Ok(book)
+}
+
+fn open(dir: PathBuf) -> io::Result<Book> {
+    let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
+    let last = writer.reader().tail(1)?.first().and_then(|line| logline::head(&line.bytes));
+    Ok(Book { writer, next: last.map_or(1, |last| last.key.n + 1) })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use super::{Before, LATENCY_BUCKETS, OPERATION_COUNT, figures_between, write};
+    use crate::logs;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::time;
+    use ringfort_proto::diagnostics::figures::{Figure, Look};
+    use ringfort_proto::diagnostics::logline::Record;
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_runtime::telemetry::Counts;
+
+    #[test]
+    fn figures_are_those_of_the_time_between_two_looks() {
+        let counts = Counts { classes: [0; 5], latency: [0; LATENCY_BUCKETS] };
+        let at = time::mono();
+        let before =
+            Before { at, operations: [counts; OPERATION_COUNT], syncs: vec![5; 16], disk_free: Some(10_000_000) };
+        let mut operations = before.operations;
+        (operations[0].classes[1], operations[0].classes[3], operations[1].classes[4]) = (70, 20, 10);
+        operations[0].latency[8] = 89;
+        operations[0].latency[12] = 1;
+        let mut syncs = vec![5; 16];
+        (syncs[2], syncs[7]) = (8, 6);
+        let now = Before { at: at + Duration::from_secs(10), operations, syncs, disk_free: Some(9_000_000) };
+        let figures = figures_between(&before, &now);
+        let expected = [
+            (Figure::Gets, 9.0),
+            (Figure::Puts, 1.0),
+            (Figure::Refused, 2.0),
+            (Figure::Failed, 1.0),
+            (Figure::SyncP99, 128.0),
+            (Figure::DiskFree, 9_000_000.0),
+            (Figure::DiskRate, -100_000.0),
+            (Figure::Others, 0.0),
+        ];
+        for (figure, value) in expected {
+            assert!((figures[&figure] - value).abs() < 1e-9, "{figure:?}: {figures:?}");
+        }
+        assert!(figures[&Figure::GetP50] < figures[&Figure::GetP99] && !figures.contains_key(&Figure::PutP50));
+    }
+
+    #[test]
+    fn lines_go_on_behind_those_of_an_earlier_life_and_tell_of_this_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let look = |ms| Look { stamp: Stamp::of_ms(ms), figures: BTreeMap::from([(Figure::Tasks, 5.0)]) };
+        let book = write(None, dir.path().join("figures"), NodeId(2), look(1)).unwrap();
+        drop(write(Some(book), dir.path().join("figures"), NodeId(2), look(2)).unwrap());
+        drop(write(None, dir.path().join("figures"), NodeId(2), look(3)).unwrap());
+        let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
+        let records: Vec<Record> = lines.iter().map(|line| Record::parse(&line.bytes).unwrap()).collect();
+        assert_eq!(records.iter().map(|record| record.n).collect::<Vec<_>>(), [1, 2, 3]);
+        let last = Look::of_record(&records[2]).unwrap();
+        assert!(last.of(Figure::Memory) > 1e6 && last.of(Figure::OpenFiles) >= 3.0, "{last:?}");
+        assert!((last.of(Figure::Tasks) - 5.0).abs() < 1e-9);
+    }
+}

@@ -1,0 +1,166 @@
+//! Reports which nodes hold whose black box, with the size, limit and age of each copy.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::blackbox::{BOOKS, BlackBox, DIR, PEERS_DIR};
+use crate::logs;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::logline;
+use ringfort_runtime::worker;
+use ringfort_store::crashes::Crashes;
+
+/// What one node keeps of another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredBox {
+    pub of: NodeId,
+    /// Bytes of its books and crash reports.
+    pub bytes: u64,
+    /// How many there may be.
+    pub bytes_max: u64,
+    /// When the newest line was said; null where there is none.
+    pub newest: Option<String>,
+}
+
+/// The same, with who keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct StoredBoxView {
+    /// The one that is meant: who keeps it, or whose it is.
+    pub node: NodeId,
+    pub name: String,
+    /// Bytes of books and crash reports.
+    pub bytes: u64,
+    /// How many there may be.
+    pub bytes_max: u64,
+    /// When the newest line was said; null where there is none.
+    pub newest: Option<String>,
+}
+
+/// The boxes that a node has to do with.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct BoxesView {
+    /// Who keeps its books, as far as they answer.
+    pub kept_by: Vec<StoredBoxView>,
+    /// Whose books it keeps; none where it does not answer.
+    pub keeps: Vec<StoredBoxView>,
+}
+
+impl BlackBox {
+    /// For another node: whose books are kept here.
+    pub async fn answer_boxes(&self) -> DiagnosisResponse {
+        let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(self.disk.dir()));
+        let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
+        let kept = looked.await.unwrap_or_default();
+        DiagnosisResponse::Boxes(
+            kept.iter().filter_map(|kept| Some(Blob(serde_json::to_vec(kept).ok()?.into()))).collect(),
+        )
+    }
+
+    /// Who keeps the books of a node, and whose it keeps.
+    pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
+        let names = self.control.node_names();
+        let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("node {of}"));
+        let view = |about: NodeId, kept: StoredBox| StoredBoxView {
+            node: about,
+            name: name(about),
+            bytes: kept.bytes,
+            bytes_max: kept.bytes_max,
+            newest: kept.newest,
+        };
+        let mut boxes = BoxesView::default();
+        for said in self.cluster.diagnose_all(&DiagnosisRequest::Boxes, self.answer_boxes()).await {
+            let Ok(DiagnosisResponse::Boxes(told)) = said.found else { continue };
+            for kept in
+                told.iter().take(2 * BOXES_MAX).filter_map(|kept| serde_json::from_slice::<StoredBox>(&kept.0).ok())
+            {
+                if said.node == node {
+                    boxes.keeps.push(view(kept.of, kept));
+                } else if kept.of == node {
+                    boxes.kept_by.push(view(said.node, kept));
+                }
+            }
+        }
+        boxes
+    }
+
+    /// The time of the newest log line that other nodes keep of a node.
+    pub async fn last_logged(&self, node: NodeId) -> Option<String> {
+        // Times in RFC 3339 with one zone and one length sort as text.
+        self.boxes_of(node).await.kept_by.into_iter().filter_map(|kept| kept.newest).max()
+    }
+}
+
+/// When the newest line was said that this data directory has of each other node.
+#[must_use]
+pub fn heard(data: &Path) -> BTreeMap<NodeId, String> {
+    let kept = kept_in(&data.join(DIR).join(PEERS_DIR), &Crashes::of(data));
+    kept.into_iter().filter_map(|kept| Some((kept.of, kept.newest?))).collect()
+}
+
+fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
+    let all = fs::read_dir(peers).into_iter().flatten().flatten();
+    let nodes = all.filter_map(|entry| Some((NodeId(entry.file_name().to_str()?.parse().ok()?), entry.path())));
+    let mut kept: Vec<StoredBox> = nodes
+        .map(|(of, dir)| {
+            let books = BOOKS.map(|book| dir.join(book));
+            let last = |book: &std::path::PathBuf| {
+                let tail = logs::reader(book.clone()).tail(1).ok()?;
+                tail.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key.stamp)
+            };
+            StoredBox {
+                of,
+                bytes: books.iter().map(|book| bytes_in(book)).sum::<u64>() + crashes.bytes_of(of),
+                bytes_max: BOX_BYTES_MAX,
+                newest: books.iter().filter_map(last).max().map(|stamp| time::rfc3339(stamp.ms())),
+            }
+        })
+        .collect();
+    kept.sort_by_key(|kept| kept.of);
+    kept
+}
+
+/// Bytes of the files in a directory.
+fn bytes_in(dir: &Path) -> u64 {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::kept_in;
+    use ringfort_base::id::NodeId;
+    use ringfort_base::limits::BOX_BYTES_MAX;
+    use ringfort_proto::diagnostics::logline::stamp::Stamp;
+    use ringfort_store::crashes::Crashes;
+
+    #[test]
+    fn a_box_is_as_large_as_all_that_is_in_it_and_as_new_as_its_newest_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let peers = dir.path().join("peers");
+        let line = |ms| {
+            let stamp = Stamp::of_ms(ms);
+            format!("{{\"stamp\":\"{stamp}\",\"node\":3,\"n\":1,\"level\":\"info\",\"target\":\"t\"}}\n")
+        };
+        for (book, ms) in [("log", 1000), ("figures", 5000)] {
+            fs::create_dir_all(peers.join("3").join(book)).unwrap();
+            fs::write(peers.join("3").join(book).join("00000000000000000000.log"), line(ms)).unwrap();
+        }
+        fs::create_dir_all(peers.join("7")).unwrap();
+        fs::create_dir_all(peers.join("no-node")).unwrap();
+        let kept = kept_in(&peers, &Crashes::of(dir.path()));
+        assert_eq!(kept.iter().map(|kept| kept.of).collect::<Vec<_>>(), [NodeId(3), NodeId(7)]);
+        assert_eq!((kept[0].bytes, kept[0].bytes_max), (2 * line(1).len() as u64, BOX_BYTES_MAX));
+        assert_eq!(kept[0].newest.as_deref(), Some("1970-01-01T00:00:05.000Z"));
+        assert_eq!((kept[1].bytes, kept[1].newest.as_deref()), (0, None));
+        assert_eq!(kept_in(&dir.path().join("none"), &Crashes::of(dir.path())), []);
+    }
+}

@@ -1,0 +1,258 @@
+//! The last minutes of a node that does not answer, as the others keep them: its figures, the end of its log and of its
+//! timeline, its crash reports. Any node puts them together for whoever asks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use serde::{Serialize, Serializer};
+
+use crate::blackbox::BlackBox;
+use crate::blackbox::figures::FIGURES_DIR;
+use crate::blackbox::holders::{BoxesView, StoredBoxView};
+use crate::crashes::CrashReports;
+use crate::crashes::view::CrashView;
+use crate::inside::{Inside, Introspection};
+use crate::logs::merged::{LineView, LogQuery, LogSearch};
+use crate::timeline::{EntryView, Filter, Timeline};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::INSIDE_FRESH;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::figures;
+use ringfort_proto::diagnostics::figures::{FIGURES, Look};
+use ringfort_proto::diagnostics::logline::Record;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::{Runtime, worker};
+
+/// Looks at the figures that are shown of a node that is gone: its last fifteen minutes.
+const LAST_FIGURES: usize = 90;
+/// Lines of the log that are shown of it.
+const LAST_LINES: usize = 20;
+/// Entries of the timeline, and crash reports.
+const LAST_ENTRIES: usize = 10;
+
+/// How a node is inside, or was at its end.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(untagged)]
+pub enum InsideView {
+    There(Box<ThereView>),
+    /// It does not answer; others say what they have of it.
+    Gone(Box<LastView>),
+}
+
+/// How a node is inside, and where its black box is.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct ThereView {
+    #[serde(flatten)]
+    pub inside: Inside,
+    /// Its black box, and those that it keeps.
+    pub boxes: BoxesView,
+}
+
+/// The last minutes of a node that does not answer.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct LastView {
+    pub node: NodeId,
+    pub name: String,
+    /// Why it does not answer.
+    pub why: &'static str,
+    /// When the last line that anybody has of it was said.
+    pub heard: Option<String>,
+    pub kept_by: Vec<StoredBoxView>,
+    /// Its figures every ten seconds, oldest first.
+    pub figures: Vec<LookView>,
+    /// The last lines of its log.
+    pub log: Vec<LineView>,
+    /// The last entries of the timeline that are about it, or that it told.
+    pub timeline: Vec<EntryView>,
+    /// Its last crash reports, the newest first.
+    pub crashes: Vec<CrashView>,
+}
+
+/// A look at its figures.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct LookView {
+    pub at: String,
+    /// By name; what is not there is 0 or was not known.
+    #[serde(flatten, serialize_with = "as_numbers")]
+    pub figures: BTreeMap<&'static str, f64>,
+}
+
+/// What was seen of a node beside what it says itself.
+#[derive(Debug, Clone, Default)]
+pub struct Around {
+    /// Its black box, and those that it keeps.
+    pub boxes: BoxesView,
+    /// Its last minutes, where it does not answer.
+    pub last: Option<LastView>,
+}
+
+#[derive(Default)]
+struct Cached {
+    at: Option<Instant>,
+    around: Arc<Around>,
+    is_asked: bool,
+}
+
+/// Whole numbers without a point.
+fn as_numbers<S: Serializer>(figures: &BTreeMap<&'static str, f64>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(figures.iter().filter_map(|(name, value)| {
+        let number: serde_json::Number = figures::text(*value).parse().ok()?;
+        Some((name, number))
+    }))
+}
+
+impl LookView {
+    fn of(look: &Look) -> Self {
+        let named = |figure| FIGURES.iter().find(|(known, _)| known == figure).map(|(_, name)| *name);
+        let figures = look.figures.iter().filter_map(|(figure, value)| Some((named(figure)?, *value)));
+        Self { at: time::rfc3339(look.stamp.ms()), figures: figures.collect() }
+    }
+
+    /// A figure; 0 where there is none.
+    #[must_use]
+    pub fn get(&self, name: &str) -> f64 {
+        self.figures.get(name).copied().unwrap_or_default()
+    }
+}
+
+/// Shows what other nodes kept of a node that does not answer.
+pub struct LastMinutes {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    black_box: Arc<BlackBox>,
+    log_search: Arc<LogSearch>,
+    timeline: Arc<Timeline>,
+    crash_reports: Arc<CrashReports>,
+    introspection: Arc<Introspection>,
+    /// The last result for each node, for live pages.
+    cache: Mutex<BTreeMap<NodeId, Cached>>,
+}
+
+impl LastMinutes {
+    pub fn new(
+        runtime: &Runtime,
+        black_box: Arc<BlackBox>,
+        log_search: Arc<LogSearch>,
+        timeline: Arc<Timeline>,
+        crash_reports: Arc<CrashReports>,
+        introspection: Arc<Introspection>,
+    ) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            black_box,
+            log_search,
+            timeline,
+            crash_reports,
+            introspection,
+            cache: Mutex::default(),
+        }
+    }
+
+    /// How a member is inside, by its number or name; of one that does not answer, its last minutes.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`] where there is none, [`NodeError::NotTold`] where it does not answer and nobody has anything
+    /// of it.
+    pub async fn inside(&self, which: &str) -> Result<InsideView, NodeError> {
+        let node = self.control.node_named(which)?;
+        let why = match self.introspection.inside_of(node).await {
+            Ok(inside) => {
+                let boxes = self.black_box.boxes_of(node).await;
+                return Ok(InsideView::There(Box::new(ThereView { inside: Inside::clone(&inside), boxes })));
+            }
+            Err(why) => why,
+        };
+        let last = self.last_of(node, why).await;
+        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::NotTold { node, why })
+    }
+
+    /// The last minutes of a node that does not answer; none where nobody who answers has anything of it.
+    pub(crate) async fn last_of(&self, node: NodeId, why: &'static str) -> Option<LastView> {
+        let lines = LogQuery { node: Some(node), lines_max: LAST_LINES, ..LogQuery::default() };
+        let entries = Filter { node: Some(node), limit: LAST_ENTRIES, ..Filter::default() };
+        let (boxes, figures, log, timeline, crashes) = tokio::join!(
+            self.black_box.boxes_of(node),
+            self.last_figures(node),
+            self.log_search.page(&lines),
+            self.timeline.view(&entries),
+            self.crash_reports.all(),
+        );
+        let log = log.map(|page| page.lines).unwrap_or_default();
+        let its = crashes.crashes.into_iter().filter(|view| view.crash.node == node);
+        let crashes: Vec<CrashView> = its.take(LAST_ENTRIES).collect();
+        if boxes.kept_by.is_empty() && log.is_empty() && crashes.is_empty() {
+            return None;
+        }
+        Some(LastView {
+            node,
+            name: self.control.node_names().get(&node).cloned().unwrap_or_default(),
+            why,
+            // RFC 3339 of one zone and one length sorts as time does.
+            heard: boxes.kept_by.iter().filter_map(|kept| kept.newest.clone()).max(),
+            kept_by: boxes.kept_by,
+            figures,
+            log,
+            timeline: timeline.entries,
+            crashes,
+        })
+    }
+
+    /// Its last figures, as whoever keeps most of them has them.
+    async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
+        let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
+        let request = DiagnosisRequest::BookTail { of: Some(node), book: FIGURES_DIR.to_owned(), lines_max };
+        let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
+        for said in
+            self.cluster.diagnose_all(&request, self.black_box.book_tail(Some(node), FIGURES_DIR, lines_max)).await
+        {
+            if let Ok(DiagnosisResponse::BookTail(told)) = said.found {
+                looks.extend(read_looks(node, &told).into_iter().map(|look| (look.stamp, look)));
+            }
+        }
+        let skip = looks.len().saturating_sub(LAST_FIGURES);
+        looks.values().skip(skip).map(LookView::of).collect()
+    }
+
+    /// What was seen last around a node, at once; it is looked for again where that is old. For pages that somebody watches.
+    pub fn around_lately(self: &Arc<Self>, node: NodeId) -> Arc<Around> {
+        let state = self.control.state();
+        let mut watched = self.cache.lock();
+        watched.retain(|node, _| state.members.contains_key(node));
+        if !state.members.contains_key(&node) {
+            return Arc::default();
+        }
+        let seen = watched.entry(node).or_default();
+        if !seen.is_asked && seen.at.is_none_or(|at| at.elapsed() >= INSIDE_FRESH) {
+            seen.is_asked = true;
+            let here = self.clone();
+            worker::spawn("looking around", async move {
+                let (_inside, why) = here.introspection.inside_lately(node);
+                here.look_around(node, why).await;
+            });
+        }
+        Arc::clone(&seen.around)
+    }
+
+    /// Looks around a node, which does not answer where there is a reason why, and keeps that for those who watch.
+    pub async fn look_around(&self, node: NodeId, why: Option<&'static str>) {
+        let around = match why {
+            None => Around { boxes: self.black_box.boxes_of(node).await, last: None },
+            Some(why) => Around { boxes: BoxesView::default(), last: self.last_of(node, why).await },
+        };
+        self.cache.lock().insert(node, Cached { at: Some(time::mono()), around: Arc::new(around), is_asked: false });
+    }
+}
+
+/// Looks of a node; a line that is none, or is another's, is left out.
+fn read_looks(node: NodeId, told: &[Blob]) -> Vec<Look> {
+    let records = told.iter().take(LAST_FIGURES).filter_map(|line| Record::parse(&line.0));
+    records.filter(|record| record.node == node).filter_map(|record| Look::of_record(&record)).collect()
+}

@@ -1,0 +1,126 @@
+//! Which fields of documents may leave the site. Each is declared in `fields.txt`; what is not declared there is left out, so
+//! that a new field cannot carry a secret away unseen.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::bundle::names::Names;
+use crate::bundle::secrets;
+use ringfort_base::redact;
+
+/// In place of a value that nobody declared.
+pub const UNDECLARED: &str = "[not declared]";
+
+/// Keys of the configuration whose values name somebody or some place.
+const OF_CUSTOMER: [&str; 15] = [
+    "support_mail",
+    "may_call",
+    "cors_origins",
+    "names",
+    "advertise",
+    "zone",
+    "update_url",
+    "update_proxy",
+    "support_url",
+    "mail_server",
+    "mail_to",
+    "mail_from",
+    "mail_user",
+    "name",
+    "listen",
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// May go as it is; names in texts are hidden where that is asked for.
+    Public,
+    /// Names somebody or something of the customer.
+    Identifying,
+    /// Its members are named by data, not by us.
+    Map,
+}
+
+/// All declarations.
+pub struct Fields(BTreeMap<&'static str, Class>);
+
+impl Fields {
+    /// Those of `fields.txt`.
+    pub fn declared() -> Self {
+        let mut fields = BTreeMap::new();
+        let mut class = Class::Public;
+        for word in
+            include_str!("fields.txt").lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace)
+        {
+            match word {
+                "PUBLIC" => class = Class::Public,
+                "IDENTIFYING" => class = Class::Identifying,
+                "MAP" => class = Class::Map,
+                field => drop(fields.insert(field, class)),
+            }
+        }
+        Self(fields)
+    }
+
+    /// Leaves what may go.
+    pub fn clean(&self, value: &mut Value, names: &mut Names) {
+        match value {
+            Value::String(text) => *text = names.show(&without_secrets(text)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.clean(item, names)),
+            Value::Object(members) => {
+                // A row of the configuration.
+                let is_of_customer =
+                    members.get("key").and_then(Value::as_str).is_some_and(|key| OF_CUSTOMER.contains(&key));
+                if let Some(value) = members.get_mut("value").filter(|_| is_of_customer) {
+                    hide(value, names);
+                }
+                for (name, member) in members.iter_mut() {
+                    match self.0.get(name.as_str()) {
+                        Some(Class::Public) => self.clean(member, names),
+                        Some(Class::Identifying) => hide(member, names),
+                        Some(Class::Map) => {
+                            // Of each member, as if it stood alone: its name is data.
+                            match member.as_object_mut() {
+                                Some(inner) => inner.values_mut().for_each(|inner| self.clean(inner, names)),
+                                None => self.clean(member, names),
+                            }
+                        }
+                        None => *member = UNDECLARED.into(),
+                    }
+                }
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+}
+
+/// A text without tokens, and without the passwords and signatures of URLs.
+pub fn without_secrets(text: &str) -> String {
+    redact::addresses(&secrets::mask_tokens(text))
+}
+
+fn hide(value: &mut Value, names: &mut Names) {
+    match value {
+        Value::String(text) => *text = names.replace(&without_secrets(text)),
+        Value::Array(items) => items.iter_mut().for_each(|item| hide(item, names)),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Fields;
+    use crate::bundle::names::Names;
+
+    #[test]
+    fn what_nobody_declared_does_not_go() {
+        let mut document =
+            json!({ "alarms": [{ "code": "twin", "password": "hunter2" }], "unanswered": { "3": "silent" } });
+        Fields::declared().clean(&mut document, &mut Names::Shown);
+        let clean =
+            json!({ "alarms": [{ "code": "twin", "password": "[not declared]" }], "unanswered": { "3": "silent" } });
+        assert_eq!(document, clean);
+    }
+}

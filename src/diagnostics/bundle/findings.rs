@@ -1,0 +1,332 @@
+//! The first section of the report: each cause once, with its evidence, what follows from it, and what nobody can know. An alarm
+//! is one machine's view of one moment; here the views of all machines and their past come together. Reads documents only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use ringfort_proto::diagnostics::timeline::orders;
+use serde_json::Value;
+
+use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use ringfort_base::flight::cut;
+use ringfort_proto::diagnostics::alarm::code::CODES;
+
+mod network;
+#[cfg(test)]
+mod tests;
+
+/// Entries of each list about the past: the timeline has the rest.
+const PAST_MAX: usize = 8;
+/// Frames of a stack that are shown: enough to see who called.
+const FRAMES_MAX: usize = 3;
+/// Bytes of each: the rest are the types of generics.
+const FRAME_BYTES_MAX: usize = 100;
+/// A limit below half a processor slows requests before the load is high enough for an alarm.
+const CPU_LIMIT_LOW_PERCENT: u64 = 50;
+
+/// One cause. An empty text is not shown.
+#[derive(Debug, Default)]
+pub struct Finding {
+    pub cause: String,
+    pub since: String,
+    pub evidence: Vec<String>,
+    /// What the evidence does not tell.
+    pub unknown: String,
+    pub to_do: String,
+    pub follow: Vec<String>,
+}
+
+/// All of them.
+#[derive(Debug)]
+pub struct Findings {
+    pub now: Vec<Finding>,
+    /// What is over, and may be the answer all the same; the newest first.
+    pub earlier: Vec<Finding>,
+    /// Recent changes that took data or access away; the newest first.
+    pub removals: Vec<String>,
+    /// Alarms that are over; the newest first.
+    pub over: Vec<String>,
+}
+
+impl Findings {
+    pub fn of(documents: &Documents) -> Self {
+        let mut now = of_alarms(documents);
+        now.extend(of_limits(documents));
+        now.extend(of_orders(documents));
+        let mut earlier = of_crashes(documents);
+        earlier.extend(of_losses(documents));
+        earlier.sort_by(|one, other| other.since.cmp(&one.since));
+        let removals = entries(documents, "ordered").filter(|entry| orders::takes_away(&text(entry, "/text")));
+        Self { now, earlier, removals: removals.take(2 * PAST_MAX).map(dated).collect(), over: over(documents) }
+    }
+}
+
+/// As the text of a mail.
+impl fmt::Display for Findings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.now.is_empty() {
+            writeln!(f, "No alarm is raised.\n")?;
+        }
+        for (when, findings) in [("Since", &self.now), ("At", &self.earlier)] {
+            for Finding { cause, since, unknown, to_do, .. } in findings {
+                writeln!(f, "{cause}")?;
+                let lines = [(when, since), ("Not known:", unknown), ("To do:", to_do)];
+                for (label, words) in lines.iter().filter(|(_, words)| !words.is_empty()) {
+                    writeln!(f, "{label} {words}")?;
+                }
+                writeln!(f)?;
+            }
+        }
+        if !self.removals.is_empty() {
+            writeln!(f, "Recent changes that removed data or access:\n{}\n", self.removals.join("\n"))?;
+        }
+        Ok(())
+    }
+}
+
+fn of_alarms(documents: &Documents) -> Vec<Finding> {
+    let alarms: Vec<&Value> =
+        list(documents, "alarms", "/alarms").iter().filter_map(|told| told.get("alarm")).collect();
+    let mut lossy = network::of_loss(documents);
+    let mut groups: Vec<Vec<&Value>> = Vec::new();
+    for root in alarms.iter().copied().filter(|alarm| parent(&alarms, alarm).is_none()) {
+        let is_alike = |other: &&Value| other.get("code") == root.get("code") && own(other).and(own(root)).is_some();
+        match groups.iter_mut().find(|group| group.iter().any(is_alike)) {
+            Some(group) => group.push(root),
+            None => groups.push(vec![root]),
+        }
+    }
+    let mut found = Vec::new();
+    for roots in groups {
+        let Some(root) = roots.first() else { continue };
+        let follows = |alarm: &&&Value| !roots.contains(alarm) && roots.contains(&root_of(&alarms, alarm));
+        let follow = alarms.iter().filter(follows).map(|alarm| text(alarm, "/cause"));
+        if let Some(lossy) = lossy.as_mut().filter(|lossy| lossy.explains(root)) {
+            lossy.finding.follow.extend([text(root, "/cause")].into_iter().chain(follow));
+            if lossy.finding.since.is_empty() {
+                lossy.finding.since = text(root, "/since");
+            }
+            continue;
+        }
+        let mut finding = network::of_silence(documents, root).unwrap_or_else(|| of_alike(root, &roots));
+        finding.follow.extend(follow);
+        finding.evidence.extend(order_behind(documents, root));
+        finding.evidence.extend(flood(documents, root));
+        found.push(finding);
+    }
+    found.extend(lossy.map(|lossy| lossy.finding));
+    found
+}
+
+/// The alarm that this one follows from: never one about another machine.
+fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
+    let code = alarm.get("follows_from")?.as_str()?;
+    let fits =
+        |other: &Value| number(alarm, "/node").zip(number(other, "/node")).is_none_or(|(one, other)| one == other);
+    alarms.iter().copied().find(|other| text(other, "/code") == code && fits(other))
+}
+
+fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
+    // No chain of causes is longer than their set.
+    (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
+}
+
+/// Name and words of an alarm that a machine raises about itself: `Node 2 (NAME): WORDS`.
+fn own(alarm: &Value) -> Option<(&str, &str)> {
+    let (name, rest) = alarm.get("cause")?.as_str()?.strip_prefix("Node ")?.split_once(" (")?.1.split_once(')')?;
+    Some((name, rest.strip_prefix(": ")?))
+}
+
+/// One finding for the same alarm on several machines; figures that differ are kept.
+fn of_alike(first: &Value, all: &[&Value]) -> Finding {
+    let since = all.iter().map(|alarm| text(alarm, "/since")).min().unwrap_or_default();
+    let mut finding =
+        Finding { cause: text(first, "/cause"), since, to_do: text(first, "/to_do"), ..Finding::default() };
+    let said: Vec<(&str, &str)> = all.iter().filter_map(|alarm| own(alarm)).collect();
+    if let [(_, words), _, ..] = said.as_slice() {
+        finding.cause = format!("{}: {words}", said.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "));
+        let differing = said.iter().filter(|(_, other)| other != words);
+        finding.evidence = differing.map(|(name, words)| format!("{name}: {words}")).collect();
+    }
+    finding
+}
+
+/// Entries of the timeline, the newest first.
+fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d Value> {
+    list(documents, "timeline", "/entries").iter().rev().filter(move |entry| text(entry, "/kind") == kind)
+}
+
+/// The order that the timeline has as the cause of an entry.
+fn order_of(documents: &Documents, entry: &Value) -> Option<String> {
+    let order = entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
+    Some(format!("It began after this order, at {}: {}", text(order, "/at"), text(order, "/text")))
+}
+
+fn order_behind(documents: &Documents, alarm: &Value) -> Option<String> {
+    let is_it = |entry: &&Value| ["code", "node"].iter().all(|field| entry.get(field) == alarm.get(field));
+    order_of(documents, entries(documents, "alarm_raised").find(is_it)?)
+}
+
+/// The line that floods a log.
+fn flood(documents: &Documents, alarm: &Value) -> Option<String> {
+    alarm.get("code").filter(|code| *code == "log_dropped")?;
+    let mut counts = BTreeMap::<_, usize>::new();
+    for line in list(documents, "log", "/lines").iter().filter(|line| line.get("node") == alarm.get("node")) {
+        *counts.entry((text(line, "/target"), text(line, "/message"))).or_default() += 1;
+    }
+    let ((target, message), count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    Some(format!("Its most frequent line, {count} times in this report: {target}: {message}"))
+}
+
+fn of_limits(documents: &Documents) -> Vec<Finding> {
+    let alarms = list(documents, "alarms", "/alarms");
+    let limited = list(documents, "machines", "/machines").iter().filter_map(|machine| {
+        let percent = number(machine, "/process/cpu_limit_percent").filter(|limit| *limit < CPU_LIMIT_LOW_PERCENT)?;
+        let tells =
+            |told: &Value| text(told, "/alarm/code") == "starved" && told.pointer("/alarm/node") == machine.get("node");
+        (!alarms.iter().any(tells)).then(|| Finding {
+            cause: format!(
+                "{} may use only {percent} % of one processor. Under load its requests are slow.",
+                text(machine, "/name")
+            ),
+            to_do: "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).".to_owned(),
+            ..Finding::default()
+        })
+    });
+    limited.collect()
+}
+
+/// What somebody ordered and is still in force. It raises no alarm, and is forgotten easily.
+fn of_orders(documents: &Documents) -> Vec<Finding> {
+    let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
+        cause,
+        since: entry.map(|entry| text(entry, "/at")).unwrap_or_default(),
+        evidence: entry.and_then(|entry| order_of(documents, entry)).into_iter().collect(),
+        to_do: to_do.to_owned(),
+        ..Finding::default()
+    };
+    let mut found = Vec::new();
+    for member in list(documents, "members", "/members") {
+        let [name, state, serving, reason] =
+            ["/name", "/state", "/serving", "/drain/reason"].map(|at| text(member, at));
+        if member.get("drain").is_some_and(Value::is_object) {
+            let entry = entries(documents, "member_drained").find(|entry| entry.get("node") == member.get("id"));
+            let cause = format!("{name} sends devices away, because somebody drained it: {reason}");
+            found.push(finding(cause, entry, "Ask who ordered it, then `ringfort undrain`."));
+        } else if state == "up" && !["yes", "recovering"].contains(&serving.as_str()) {
+            found.push(finding(format!("{name} is up and does not serve devices."), None, ""));
+        }
+    }
+    if let Some(pause) = documents.get("ring").and_then(|ring| ring.get("pause")).filter(|pause| pause.is_object()) {
+        let cause =
+            format!("Somebody paused the copying of data until {}: {}", text(pause, "/until"), text(pause, "/reason"));
+        found.push(finding(cause, entries(documents, "handoff_paused").next(), "`ringfort ring resume`."));
+    }
+    let of_plans =
+        |entry: &&Value| ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str());
+    let last = list(documents, "timeline", "/entries").iter().rfind(of_plans);
+    if let Some(staged) = last.filter(|entry| text(entry, "/kind") == "plan_staged") {
+        let cause = format!("Data does not move: {}.", text(staged, "/text"));
+        found.push(finding(cause, last, "`ringfort plan show`, then `commit` or `clear`."));
+    }
+    found
+}
+
+/// One for each machine and cause.
+fn of_crashes(documents: &Documents) -> Vec<Finding> {
+    let crashes = list(documents, "crashes", "/crashes");
+    let (key, mut seen) = (|crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint")), BTreeSet::new());
+    let newest = crashes.iter().filter(|crash| seen.insert(key(crash))).take(PAST_MAX);
+    let times = |crash: &Value| {
+        let alike = crashes.iter().filter(|other| key(other) == key(crash));
+        alike.map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1)).fold(0, u64::saturating_add)
+    };
+    newest.map(|crash| of_crash(crash, times(crash))).collect()
+}
+
+fn of_crash(crash: &Value, times: u64) -> Finding {
+    let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
+    let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
+    let often = if times > 1 { format!(", {times} times") } else { String::new() };
+    let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
+    // Above the bug stands what reports it.
+    let frames =
+        frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));
+    let frames: Vec<String> = frames.take(FRAMES_MAX).map(|frame| cut(frame.to_owned(), FRAME_BYTES_MAX)).collect();
+    let mut evidence = Vec::from_iter((!frames.is_empty()).then(|| format!("Stack: {}", frames.join(" < "))));
+    evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
+    evidence.extend(memory(crash, "/memory/resident", "/memory/machine_free"));
+    let (unknown, to_do) = match kind.as_str() {
+        "oom" => ("", "Give it more memory, or take away what else runs there."),
+        "power" => {
+            ("Who or what did it: no process was left to see it.", "Read that machine's system journal for that time.")
+        }
+        "signal" if reason.starts_with("SIGKILL") => (
+            "Who sent the signal: Linux tells that only to its audit log.",
+            "Read that machine's system journal for that time.",
+        ),
+        "signal" => (
+            "Where in the program it was: a signal leaves no stack. A bug, faulty memory and a signal sent by hand look alike.",
+            "Look for a core dump on that machine (`coredumpctl list ringfort`).",
+        ),
+        "watchdog" => ("Where in the program it stood. What each thread waited for is under Crashes.", ""),
+        _ => ("", ""),
+    };
+    Finding {
+        cause: format!("Ringfort on {name} {what}{often}: {reason}"),
+        since: text(crash, "/at"),
+        evidence,
+        unknown: unknown.to_owned(),
+        to_do: to_do.to_owned(),
+        follow: Vec::new(),
+    }
+}
+
+fn memory(of: &Value, used: &str, free: &str) -> Option<String> {
+    Some(format!("Shortly before, it used {} of memory, and its machine had {} free.", mib(of, used)?, mib(of, free)?))
+}
+
+/// Data and machines that were lost: the cluster heals that in seconds, and the cause stays.
+fn of_losses(documents: &Documents) -> Vec<Finding> {
+    let data = entries(documents, "recovery_begun").take(PAST_MAX).map(|entry| {
+        let ended = entries(documents, "recovery_ended").find(|end| end.get("cause") == entry.get("id"));
+        Finding {
+            cause: format!("Files on a disk were damaged, deleted or replaced: {}", text(entry, "/text")),
+            since: text(entry, "/at"),
+            to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
+            follow: ended.map(dated).into_iter().collect(),
+            ..Finding::default()
+        }
+    });
+    let machines = entries(documents, "member_removed").take(PAST_MAX).map(|entry| Finding {
+        cause: text(entry, "/text"),
+        since: text(entry, "/at"),
+        evidence: order_of(documents, entry).into_iter().collect(),
+        ..Finding::default()
+    });
+    // Damage that a machine mends from its own second copy is in no timeline.
+    let is_damage =
+        |line: &&Value| text(line, "/target") == "ringfort::node::open" && text(line, "/message").contains("damaged");
+    let mended = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
+        cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
+        since: text(line, "/at"),
+        to_do: "Check that disk.".to_owned(),
+        ..Finding::default()
+    });
+    data.chain(mended).chain(machines).collect()
+}
+
+/// The last of each kind and machine, without those that only repeat that a machine was gone.
+fn over(documents: &Documents) -> Vec<String> {
+    let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
+    let vanished = entries(documents, "alarm_cleared").map(key).filter(|(code, _)| code == "member_vanished");
+    let mut seen: BTreeSet<_> = vanished.map(|(_, node)| ("member_down".to_owned(), node)).collect();
+    let over = entries(documents, "alarm_cleared").filter(|entry| {
+        !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str()) && seen.insert(key(entry))
+    });
+    over.take(PAST_MAX).map(dated).collect()
+}
+
+fn dated(entry: &Value) -> String {
+    format!("{}: {}", text(entry, "/at"), text(entry, "/text"))
+}

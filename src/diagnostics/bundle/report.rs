@@ -1,0 +1,336 @@
+//! The page of a bundle that a person reads first: in any browser, without a network and without our software. What is wrong
+//! comes first, in the order of causes. It is drawn from the same documents as are beside it, so that it can tell nothing more.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use askama::Template;
+use serde_json::Value;
+
+use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use crate::bundle::findings::Findings;
+use ringfort_base::time;
+use ringfort_cluster::members::state_for_people;
+
+/// Units of a chart.
+const WIDTH: f64 = 600.0;
+/// See [`WIDTH`].
+const HEIGHT: f64 = 60.0;
+
+#[derive(Template)]
+#[template(path = "bundle/report.html")]
+struct Report<'d> {
+    me: &'d str,
+    made: String,
+    findings: Findings,
+    availability: String,
+    tables: Vec<Table>,
+    charts: Vec<Chart>,
+    crashes: Vec<Crash>,
+    lines: Vec<Line>,
+    missing: Vec<String>,
+}
+
+struct Table {
+    id: &'static str,
+    title: String,
+    head: Vec<&'static str>,
+    rows: Vec<Vec<String>>,
+}
+
+struct Chart {
+    title: String,
+    span: String,
+    path: String,
+    top: String,
+}
+
+struct Crash {
+    title: String,
+    lines: Vec<String>,
+}
+
+struct Line {
+    level: String,
+    text: String,
+}
+
+/// Draws it; `missing` is what the collectors left out.
+pub fn render(documents: &Documents, mut missing: Vec<String>, me: &str, now_ms: u64) -> Result<String, askama::Error> {
+    missing.extend(gaps(documents));
+    let mut tables = vec![
+        table(
+            "checks",
+            "What its disk shows at a first look",
+            documents,
+            "rescue",
+            "/checks",
+            &[("What", "/name"), ("Verdict", "/verdict"), ("Found", "/detail")],
+        ),
+        table(
+            "machines",
+            "Machines",
+            documents,
+            "members",
+            "/members",
+            &[
+                ("Machine", "/name"),
+                ("State", "/state"),
+                ("Since", "/since"),
+                ("Serves", "/serving"),
+                ("Why", "/reason"),
+                ("Release", "/release"),
+            ],
+        ),
+        links(documents),
+        table(
+            "timeline",
+            "What changed in the last three days",
+            documents,
+            "timeline",
+            "/entries",
+            &[("When", "/at"), ("What", "/text"), ("Because of", "/cause_text"), ("By", "/by")],
+        ),
+        table(
+            "views",
+            "How alike the machines are",
+            documents,
+            "copies",
+            "/nodes",
+            &[
+                ("Machine", "/name"),
+                ("Verdict", "/verdict"),
+                ("Differs in", "/differs_in"),
+                ("Differing keys", "/differing"),
+            ],
+        ),
+    ];
+    tables.splice(1..1, of_use(documents));
+    for machine in list(documents, "machines", "/machines") {
+        tables.push(inside(machine));
+    }
+    // What came last is what somebody asks about.
+    tables.iter_mut().filter(|table| table.id == "timeline").for_each(|table| table.rows.reverse());
+    tables.retain(|table| !table.rows.is_empty());
+    let (made, findings) = (time::rfc3339(now_ms), Findings::of(documents));
+    let (charts, crashes, lines) = (charts(documents), crashes(documents), lines(documents));
+    Report { me, made, findings, availability: availability(documents), tables, charts, crashes, lines, missing }
+        .render()
+}
+
+fn availability(documents: &Documents) -> String {
+    documents.get("availability").map_or_else(String::new, |it| {
+  let [percent, since, count, down_s] = ["/percent", "/since", "/outage_count", "/down_s"].map(|at| text(it, at));
+  format!("Availability since {since}: all data could be read and written {percent} % of the time. Outages: {count}, {down_s} s in all.")
+ })
+}
+
+/// Refused requests, outages and the runs of tasks.
+fn of_use(documents: &Documents) -> [Table; 3] {
+    let refused = [
+        ("Code", "/code"),
+        ("Token", "/token"),
+        ("The token is", "/token_state"),
+        ("Bucket", "/bucket"),
+        ("Count", "/count"),
+        ("First", "/first"),
+        ("Last", "/last"),
+        ("Last from", "/from"),
+        ("Keeps failing", "/keeps_failing"),
+    ];
+    let outages = [("Began", "/at"), ("Seconds", "/seconds"), ("Cause", "/cause")];
+    let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {
+        let cells = |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
+        items(task, "/runs").iter().map(move |run| [text(task, "/name")].into_iter().chain(cells(run)).collect())
+    });
+    let head = vec!["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
+    [
+        table("refused", "Refused requests", documents, "refused", "/refused", &refused),
+        table("outages", "Outages of the last 30 days", documents, "availability", "/outages", &outages),
+        Table { id: "tasks", title: "Latest runs of tasks".to_owned(), head, rows: runs.collect() },
+    ]
+}
+
+/// What machines did not tell.
+fn gaps(documents: &Documents) -> Vec<String> {
+    let log = list(documents, "log", "/silent").iter().map(|machine| {
+        let until = Some(text(machine, "/box_until")).filter(|until| !until.is_empty());
+        let until = until
+            .map_or_else(|| "is missing".to_owned(), |until| format!("ends at {until}, as other machines keep it"));
+        format!("the log of {} {until}: {}", text(machine, "/name"), text(machine, "/reason"))
+    });
+    let crashes = list(documents, "crashes", "/unheard").iter();
+    let crashes = crashes
+        .map(|node| format!("crash reports that only node {} keeps: {}", text(node, "/node"), text(node, "/reason")));
+    log.chain(crashes).collect()
+}
+
+/// One row for each machine's view of each other one.
+fn links(documents: &Documents) -> Table {
+    let rows = list(documents, "machines", "/machines").iter().flat_map(|machine| {
+        items(machine, "/peers").iter().map(move |peer| {
+            let [name, state, trip, late, pings, breaks, detail] =
+                ["/name", "/state", "/round_trip_ms", "/pings_late", "/pings", "/breaks", "/detail"]
+                    .map(|at| text(peer, at));
+            vec![text(machine, "/name"), name, state, trip, format!("{late} of {pings}"), breaks, detail]
+        })
+    });
+    let head = vec!["From", "To", "State", "Round trip, ms", "Late pings", "Breaks in a minute", "Last try to connect"];
+    Table { id: "links", title: "What each machine sees of the others".to_owned(), head, rows: rows.collect() }
+}
+
+fn table(
+    id: &'static str,
+    title: &str,
+    documents: &Documents,
+    document: &str,
+    at: &str,
+    columns: &[(&'static str, &str)],
+) -> Table {
+    let cell = |item: &Value, at: &str| match (document, at) {
+        ("members", "/state") => state_for_people(&text(item, at)).to_owned(),
+        _ => text(item, at),
+    };
+    let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();
+    let rows = list(documents, document, at).iter().map(row).collect();
+    Table { id, title: title.to_owned(), head: columns.iter().map(|(head, _)| *head).collect(), rows }
+}
+
+/// A machine from within: what is not as it comes is what somebody chose.
+fn inside(machine: &Value) -> Table {
+    let name = text(machine, "/name");
+    let mut rows = Vec::new();
+    for (what, at) in [
+        ("Does not answer", "/why"),
+        ("Last heard", "/heard"),
+        ("Runs for, seconds", "/process/uptime_s"),
+        ("Processor limit, %", "/process/cpu_limit_percent"),
+        ("Open files", "/process/open_files"),
+    ] {
+        let value = text(machine, at);
+        if !value.is_empty() {
+            rows.push(vec![what.to_owned(), value, String::new()]);
+        }
+    }
+    let sizes = [
+        ("Memory", "/process/memory"),
+        ("Memory limit", "/process/memory_limit"),
+        ("Free disk", "/disk/free"),
+        ("Disk", "/disk/total"),
+    ];
+    let sizes = sizes.into_iter().map(|(what, at)| (what.to_owned(), mib(machine, at)));
+    let parts =
+        items(machine, "/disk/parts").iter().map(|part| (format!("On disk: {}", text(part, "/0")), mib(part, "/1")));
+    rows.extend(sizes.chain(parts).filter_map(|(what, size)| Some(vec![what, size?, String::new()])));
+    let config = machine.pointer("/config").and_then(Value::as_array).into_iter().flatten();
+    for entry in config.filter(|entry| text(entry, "/source") != "default") {
+        rows.push(vec![text(entry, "/key"), text(entry, "/value"), text(entry, "/source")]);
+    }
+    let last = machine.pointer("/log").and_then(Value::as_array).into_iter().flatten();
+    for line in last {
+        rows.push(vec!["Last lines".to_owned(), line_of(line), String::new()]);
+    }
+    Table { id: "", title: format!("Inside {name}"), head: vec!["What", "Value", "From"], rows }
+}
+
+/// Title, field of a point, field in the last minutes of a machine that is gone, and the unit of both.
+const CHARTS: [(&str, &str, &str, f64); 5] = [
+    ("requests a second", "/requests_per_s", "", 1.0),
+    ("errors a second", "/failed_per_s", "/failed_per_s", 1.0),
+    ("p99 latency, ms", "/p99_us", "/put_p99_us", 1000.0),
+    ("free disk, MiB", "/disk_free", "/disk_free_bytes", 1_048_576.0),
+    ("memory, MiB", "", "/memory_bytes", 1_048_576.0),
+];
+
+fn charts(documents: &Documents) -> Vec<Chart> {
+    let mut charts = Vec::new();
+    for (what, field, last_field, unit) in CHARTS {
+        let there = list(documents, "figures", "/machines").iter().map(|machine| (machine, "/points", field));
+        let gone = list(documents, "machines", "/machines").iter().map(|machine| (machine, "/figures", last_field));
+        for (machine, points, field) in there.chain(gone) {
+            let points: Vec<Point> =
+                items(machine, points).iter().filter_map(|point| Point::of(point, field)).collect();
+            let top = points.iter().map(|point| point.value).fold(0.0, f64::max);
+            if let (Some(first), Some(last), true) = (points.first(), points.last(), top > 0.0) {
+                charts.push(Chart {
+                    title: format!("{}: {what}", text(machine, "/name")),
+                    span: format!("{} to {}", time::rfc3339(first.at_ms), time::rfc3339(last.at_ms)),
+                    path: path(&points, top),
+                    top: format!("{:.1}", top / unit),
+                });
+            }
+        }
+    }
+    charts
+}
+
+/// A figure over some time up to an instant.
+struct Point {
+    at_ms: u64,
+    span_ms: u64,
+    value: f64,
+}
+
+impl Point {
+    fn of(point: &Value, at: &str) -> Option<Self> {
+        // A black box has a look every ten seconds, and does not say so.
+        let span_ms = number(point, "/seconds").unwrap_or(10).max(1).saturating_mul(1000);
+        Some(Self { at_ms: time::parse_rfc3339(&text(point, "/at"))?, span_ms, value: point.pointer(at)?.as_f64()? })
+    }
+}
+
+/// A line that is broken where a machine told nothing.
+fn path(points: &[Point], top: f64) -> String {
+    let (first_ms, last_ms) =
+        (points.first().map_or(0, |point| point.at_ms), points.last().map_or(0, |point| point.at_ms));
+    let width_ms = last_ms.saturating_sub(first_ms).max(1) as f64;
+    let (mut path, mut before_ms) = (String::new(), None);
+    for point in points {
+        let goes_on = before_ms.is_some_and(|before_ms| point.at_ms.saturating_sub(before_ms) <= 2 * point.span_ms);
+        let x = WIDTH * point.at_ms.saturating_sub(first_ms) as f64 / width_ms;
+        let (command, y) = (if goes_on { 'L' } else { 'M' }, HEIGHT * (1.0 - point.value / top));
+        // Writing to a String cannot fail. `h0` draws a point that stands alone.
+        let _infallible = write!(path, "{command}{x:.1} {y:.1}h0");
+        before_ms = Some(point.at_ms);
+    }
+    path
+}
+
+fn crashes(documents: &Documents) -> Vec<Crash> {
+    let crash = |report: &Value| Crash {
+        title: format!("{} on {}: {}", text(report, "/at"), text(report, "/name"), text(report, "/reason")),
+        lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
+            .into_iter()
+            .filter_map(|at| report.pointer(at).and_then(Value::as_array))
+            .flatten()
+            .map(|line| text(line, ""))
+            .collect(),
+    };
+    list(documents, "crashes", "/crashes").iter().map(crash).collect()
+}
+
+fn line_of(line: &Value) -> String {
+    let fields = line.get("fields").and_then(Value::as_object).into_iter().flatten();
+    let fields: String = fields.map(|(name, value)| format!(" {name}={}", text(value, ""))).collect();
+    let [at, level, name, target, message] = ["/at", "/level", "/name", "/target", "/message"].map(|at| text(line, at));
+    format!("{at} {:5} {name} {target}: {message}{fields}", level.to_uppercase())
+}
+
+fn lines(documents: &Documents) -> Vec<Line> {
+    list(documents, "log", "/lines")
+        .iter()
+        .map(|line| Line { level: text(line, "/level"), text: line_of(line) })
+        .collect()
+}
+
+/// The log of each machine, for tools.
+pub fn plain_logs(documents: &Documents) -> BTreeMap<String, String> {
+    let mut logs: BTreeMap<String, String> = BTreeMap::new();
+    for line in list(documents, "log", "/lines") {
+        // A name with a slash would be a directory.
+        let log = logs.entry(text(line, "/name").replace(['/', '\\'], "-")).or_default();
+        log.push_str(&line_of(line));
+        log.push('\n');
+    }
+    logs
+}

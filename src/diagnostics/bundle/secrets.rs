@@ -1,0 +1,221 @@
+//! Scans a bundle for secrets before it may leave. It looks for every secret that this machine knows, as plain text,
+//! hex, base64 or part of a URL. Text that is shaped like a token is masked instead: anybody can make some up, and that
+//! must not stop a bundle.
+
+use std::fs;
+use std::path::Path;
+
+use aho_corasick::AhoCorasick;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use ringfort_proto::control::settings::MAIL_PASSWORD;
+
+use ringfort_admin::access::TOKEN_PREFIX;
+use ringfort_base::codec;
+use ringfort_proto::cluster::invite;
+use ringfort_proto::control::State;
+use ringfort_proto::log::sink;
+
+/// Bytes of a secret that are looked for: more than chance, less than a line of a PEM file.
+const PIECE_BYTES: usize = 12;
+/// Letters behind the beginning of a token that make it one.
+const TOKEN_LETTERS_MIN: usize = 40;
+/// All but the unreserved characters of RFC 3986.
+const URL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// All secrets that are known, in every form.
+pub struct Secrets {
+    forms: Option<AhoCorasick>,
+    /// What each form is of.
+    of: Vec<String>,
+}
+
+impl Secrets {
+    /// Those of a data directory and of the control state, and the password for the mail relay.
+    pub fn of(data: &Path, state: &State, password: Option<&str>) -> Self {
+        let files = fs::read_dir(data.join("identity")).into_iter().flatten().filter_map(Result::ok);
+        let keys =
+            files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|ending| ending == "key"));
+        let keys = keys.filter_map(|path| {
+            Some((format!("the key {}", path.file_name()?.to_string_lossy()), private(&fs::read(&path).ok()?)?))
+        });
+        let birth =
+            state.birth.as_ref().map(|birth| ("the secret of the cluster".to_owned(), birth.context_secret.to_vec()));
+        let of_sinks = state.sections.sinks.by_name.values().filter_map(|it| sink::signing_key(it.secret.as_ref()?));
+        let of_sinks = of_sinks.map(|key| ("the secret of a sink".to_owned(), key));
+        // The word before the credential, such as `Bearer`, is no secret.
+        let of_sources = state
+            .sections
+            .sources
+            .values()
+            .filter_map(|source| source.secret.as_ref()?.reveal().split_whitespace().last());
+        let of_sources = of_sources.map(|secret| ("the secret of a source", secret));
+        let of_site =
+            state.site_link().and_then(|link| Some(("the secret of the second site", link.dial()?.secret.reveal())));
+        Self::new(
+            keys.chain(birth).chain(of_sinks),
+            password
+                .map(|password| ("the password for the mail relay", password))
+                .into_iter()
+                .chain(
+                    state
+                        .sections
+                        .settings
+                        .get(MAIL_PASSWORD)
+                        .map(|it| ("the password for the mail relay", it.reveal())),
+                )
+                .chain(of_sources)
+                .chain(of_site),
+        )
+    }
+
+    fn new<'p>(
+        secrets: impl Iterator<Item = (String, Vec<u8>)>,
+        passwords: impl IntoIterator<Item = (&'static str, &'p str)>,
+    ) -> Self {
+        let (mut forms, mut of) = (Vec::new(), Vec::new());
+        for (name, secret) in secrets {
+            for piece in secret.chunks_exact(PIECE_BYTES) {
+                for form in forms_of(piece) {
+                    forms.push(form);
+                    of.push(name.clone());
+                }
+            }
+        }
+        // Whole, and only a long one: a password may be made of words that every bundle has.
+        for (name, password) in passwords.into_iter().filter(|(_, password)| password.len() >= PIECE_BYTES) {
+            forms.extend(forms_of(password.as_bytes()));
+            forms.push(utf8_percent_encode(password, URL_ESCAPED).to_string().into_bytes());
+            of.resize(forms.len(), name.to_owned());
+        }
+        Self { forms: AhoCorasick::new(forms).ok(), of }
+    }
+
+    /// What is in these bytes that must not be, for people.
+    pub fn find(&self, bytes: &[u8]) -> Option<String> {
+        let found = self.forms.as_ref()?.find(bytes)?;
+        self.of.get(found.pattern().as_usize()).cloned()
+    }
+}
+
+/// Replaces everything that looks like a token or an invite.
+pub fn mask_tokens(text: &str) -> String {
+    mask(&mask(&mask(text, TOKEN_PREFIX), invite::PREFIX), ringfort_proto::site::invite::PREFIX)
+}
+
+fn mask(text: &str, prefix: &str) -> String {
+    let is_letter = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some((before, behind)) = rest.split_once(prefix) {
+        shown.push_str(before);
+        let (letters, after) = behind.split_at(behind.find(|c| !is_letter(c)).unwrap_or(behind.len()));
+        // `perf_…` may be a long name, but `Bearer%20rf_…` is a token: names have no capitals.
+        let is_name = shown.ends_with(is_letter) && !letters.contains(char::is_uppercase);
+        let is_token = letters.len() >= TOKEN_LETTERS_MIN && !is_name;
+        shown.push_str(if is_token { "[masked token]" } else { prefix });
+        rest = if is_token { after } else { behind };
+    }
+    shown + rest
+}
+
+/// The number in a private key, without what every such file has, or its certificate.
+fn private(pem: &[u8]) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(pem).ok()?;
+    let body: String = text.lines().filter(|line| !line.starts_with("-----")).collect();
+    let der = codec::from_base64(&body)?;
+    // An octet string of 32 bytes: the key of P-256 and of Ed25519 (RFC 5915, RFC 8410).
+    let at = der.windows(2).position(|pair| pair == [0x04, 0x20])?;
+    der.get(at + 2..at + 34).map(<[u8]>::to_vec)
+}
+
+/// A piece as it is, in hex, in base64 wherever it begins there, and in both as an address has them.
+fn forms_of(piece: &[u8]) -> Vec<Vec<u8>> {
+    let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
+    let escaped: String = piece.iter().map(|byte| format!("%{byte:02X}")).collect();
+    let mut forms = vec![
+        piece.to_vec(),
+        hex.to_uppercase().into_bytes(),
+        hex.into_bytes(),
+        escaped.clone().into_bytes(),
+        escaped.to_lowercase().into_bytes(),
+    ];
+    for skipped in 0..3 {
+        // Letters that depend on the neighbours are left out.
+        let whole = piece.get(skipped..).unwrap_or_default();
+        let whole = whole.get(..whole.len() / 3 * 3).unwrap_or_default();
+        let text = codec::base64(whole);
+        forms.extend([
+            codec::base64url(whole).into_bytes(),
+            text.replace('+', "%2B").replace('/', "%2F").into_bytes(),
+            text.into_bytes(),
+        ]);
+    }
+    forms
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Secrets, mask_tokens, private};
+    use ringfort_base::codec;
+    use ringfort_proto::control::State;
+    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::sources::definition::Document;
+    use ringfort_proto::sources::state::Source;
+
+    #[test]
+    fn a_secret_is_found_in_every_form_and_place_and_nothing_else_is() {
+        let secret: Vec<u8> = (0..32_u8).map(|n| n.wrapping_mul(37) ^ 0xa5).collect();
+        let secrets = Secrets::new([("the key".to_owned(), secret.clone())].into_iter(), None);
+        for shift in 0..3 {
+            let text = [&b"abc"[..shift], &secret].concat();
+            let hex: String = text.iter().map(|byte| format!("{byte:02X}")).collect();
+            let escaped: String = text.iter().map(|byte| format!("%{byte:02x}")).collect();
+            for form in [
+                text.clone(),
+                hex.into_bytes(),
+                escaped.into_bytes(),
+                codec::base64(&text).into_bytes(),
+                codec::base64url(&text).into_bytes(),
+            ] {
+                let document = [b"{\"x\":\"", &form[..], b"\"}"].concat();
+                assert_eq!(secrets.find(&document).as_deref(), Some("the key"), "{shift} {}", form.escape_ascii());
+            }
+        }
+        assert_eq!(secrets.find(b"no secret"), None);
+    }
+
+    #[test]
+    fn the_secret_of_a_source_is_found_without_its_scheme() {
+        let document =
+            Document { from: "http://localhost/a".to_owned(), bucket: "b".to_owned(), ..Document::default() };
+        let secret = Some(Secret::new("Basic dXNlcjpwYXNzd29yZA==".to_owned()));
+        let mut state = State::default();
+        state
+            .sections
+            .sources
+            .insert("s".to_owned(), Source { secret, ..Source::new(document.parse().unwrap()) }.into());
+        let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, None);
+        assert_eq!(secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(), Some("the secret of a source"));
+        assert_eq!(secrets.find(b"Basic"), None);
+    }
+
+    #[test]
+    fn tokens_and_invites_are_masked_and_names_are_not() {
+        let letters = "0123456789abcdefghijABCDEFGHIJ0123456789-_x";
+        assert_eq!(
+            mask_tokens(&format!("rf_{letters} Bearer%20rf_{letters}, `ringfort-join-{letters}`")),
+            "[masked token] Bearer%20[masked token], `[masked token]`"
+        );
+        let harmless =
+            "a token begins with rf_, as rf_example does; perf_of_a_bucket_whose_name_is_as_long_as_a_token_would_be";
+        assert_eq!(mask_tokens(harmless), harmless);
+    }
+
+    #[test]
+    fn of_a_key_file_the_private_number_is_taken() {
+        let dir = tempfile::tempdir().unwrap();
+        let known = ringfort_store::identity::create(dir.path(), "n").unwrap();
+        ringfort_store::identity::confirm(dir.path(), &known).unwrap();
+        let key = std::fs::read(dir.path().join("node.key")).unwrap();
+        assert_eq!(private(&key).map(|number| number.len()), Some(32));
+    }
+}

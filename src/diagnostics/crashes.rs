@@ -1,0 +1,378 @@
+//! Handles crash reports on a running node. It reports the node's own panics, delivers reports that no peer has yet,
+//! and stores those of peers. Any node answers for the whole cluster. [`classify`] builds the reports.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use ringfort_base::cgroup;
+use tokio::sync::mpsc;
+
+use crate::crashes::courier::PeerList;
+use crate::timeline::Timeline;
+use ringfort_base::codec::Blob;
+use ringfort_base::flight::PanicRecord;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
+use ringfort_base::{flight, time};
+use ringfort_cluster::last_words::Ends;
+use ringfort_proto::diagnostics::crash::filter::{Filter, Search};
+use ringfort_proto::diagnostics::crash::{CrashId, Disk, Kind, Report};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::Event;
+use ringfort_proto::diagnostics::{crash, event};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::ASK_WITHIN;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker;
+use ringfort_runtime::{Runtime, procfs};
+use ringfort_store::crashes::{Crashes, Listing};
+
+pub mod classify;
+pub mod courier;
+pub mod panic_hook;
+pub mod refused_start;
+pub mod view;
+pub mod whole_program;
+
+/// Panics of one kind that are reported a minute; the others are counted in the next report.
+const PANICS_A_MINUTE: usize = 3;
+/// Kinds of panics that are told apart at a time.
+const PANIC_KINDS: usize = 64;
+/// How often what could not be delivered is tried again.
+const CRASH_DELIVERY_EVERY: Duration = Duration::from_secs(15);
+/// How often the list of peers is compared with what is written down, when nothing tells of a change.
+const PEER_LIST_EVERY: Duration = Duration::from_secs(5);
+
+/// A minute.
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// How often each cause was reported lately.
+#[derive(Debug, Default)]
+struct Repeats(BTreeMap<String, RepeatCount>);
+
+#[derive(Debug)]
+struct RepeatCount {
+    since: Instant,
+    reported: usize,
+    /// Of those that were not.
+    more: u64,
+}
+
+impl Repeats {
+    /// Whether one more of this cause is reported, and how many were not before it.
+    fn admit(&mut self, cause: &str, now: Instant) -> Option<u64> {
+        if self.0.len() >= PANIC_KINDS && !self.0.contains_key(cause) {
+            self.0.retain(|_, often| now.saturating_duration_since(often.since) < WINDOW);
+            if self.0.len() >= PANIC_KINDS {
+                return None;
+            }
+        }
+        let often = self.0.entry(cause.to_owned()).or_insert(RepeatCount { since: now, reported: 0, more: 0 });
+        if now.saturating_duration_since(often.since) >= WINDOW {
+            (often.since, often.reported) = (now, 0);
+        }
+        if often.reported >= PANICS_A_MINUTE {
+            often.more += 1;
+            return None;
+        }
+        often.reported += 1;
+        Some(std::mem::take(&mut often.more))
+    }
+}
+
+/// Makes, delivers and collects crash reports.
+pub struct CrashReports {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    ends: Arc<Ends>,
+    timeline: Arc<Timeline>,
+}
+
+impl CrashReports {
+    pub fn new(runtime: &Runtime, ends: Arc<Ends>, timeline: Arc<Timeline>) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            stopping: runtime.stopping.clone(),
+            ends,
+            timeline,
+        }
+    }
+
+    fn crash_files(&self) -> Crashes {
+        Crashes::of(self.disk.dir())
+    }
+
+    /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a courier calls, until the node stops.
+    pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
+        let mut moved = self.control.moved();
+        let mut lists = tokio::time::interval(PEER_LIST_EVERY);
+        let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
+        for tick in [&mut lists, &mut delivery] {
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        }
+        let (mut repeats, mut written) = (Repeats::default(), None);
+        loop {
+            tokio::select! {
+                () = self.stopping.begun() => return,
+                Some(said) = panics.recv() => {
+                    self.report_panic(&said, &mut repeats).await;
+                    flight::note_panics_reported(said.number);
+                }
+                Ok(()) = moved.changed() => self.note_peers(&mut written).await,
+                _at = lists.tick() => self.note_peers(&mut written).await,
+                _at = delivery.tick() => self.deliver_all().await,
+            }
+        }
+    }
+
+    async fn note_peers(&self, written: &mut Option<PeerList>) {
+        let list = self.peer_list();
+        if written.as_ref() == Some(&list) {
+            return;
+        }
+        let (data, wanted) = (self.disk.dir().to_owned(), list.clone());
+        let done = worker::block("noting peers", move || {
+            wanted.write(&data).map_err(|source| NodeError::Io { doing: "noting peers", source })
+        });
+        match done.await {
+            Ok(()) => *written = Some(list),
+            Err(error) => tracing::warn!(%error, "whom to tell of a crash could not be written down"),
+        }
+    }
+
+    async fn report_panic(&self, said: &PanicRecord, repeats: &mut Repeats) {
+        let reason = format!("panic: {}", said.message);
+        let cause = crash::fingerprint(Kind::Panic, &reason, &crash::frames(&said.backtrace));
+        let Some(before) = repeats.admit(&cause, time::mono()) else { return };
+        let crash_context = flight::own_crash_context().unwrap_or_default();
+        let Some(mut report) = classify::report(self.cluster.who.node, Kind::Panic, reason, &crash_context) else {
+            return;
+        };
+        classify::add_panic(&mut report, said);
+        let me = std::process::id();
+        report.name.clone_from(&self.cluster.who.name);
+        report.fatal = false;
+        report.repeats = before;
+        report.uptime_ms = time::millis(self.cluster.started.elapsed());
+        report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
+        report.open_files = procfs::open_files(me);
+        report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
+        let report = report.finish();
+        let (id, crashes) = (report.id.clone(), self.crash_files());
+        self.tell_crash(&report);
+        let kept = worker::block("keeping a crash report", move || {
+            let kept = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id));
+            kept.map_err(|source| NodeError::Io { doing: "keeping a crash report", source })
+        });
+        match kept.await {
+            Ok(()) => self.deliver(&id).await,
+            Err(error) => tracing::error!(%error, "a crash report could not be kept"),
+        }
+    }
+
+    async fn deliver_all(&self) {
+        let crashes = self.crash_files();
+        let todo = worker::block("looking for crash reports", move || Ok(crashes.undelivered())).await;
+        for id in todo.unwrap_or_default() {
+            self.deliver(&id).await;
+        }
+    }
+
+    /// Gives a report to two peers, or to all that there are.
+    async fn deliver(&self, id: &CrashId) {
+        let blackbox_peers = self.ends.blackbox_peers();
+        let wanted = CRASH_COPIES.min(blackbox_peers.len());
+        let (crashes, read) = (self.crash_files(), id.clone());
+        let report = worker::block("reading a crash report", move || {
+            crashes.read(&read).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
+        });
+        let mut kept = 0;
+        match report.await {
+            // One of nobody, as earlier releases made where the identity was gone: no other node takes it.
+            Ok(Some(report)) if report.node != self.cluster.who.node => kept = wanted,
+            Ok(Some(report)) => {
+                let request = DiagnosisRequest::KeepCrash(Blob(report.encode().into()));
+                for peer in blackbox_peers {
+                    if kept >= wanted {
+                        break;
+                    }
+                    kept += usize::from(
+                        self.cluster.diagnose(peer, &request, ASK_WITHIN).await == Ok(DiagnosisResponse::Kept),
+                    );
+                }
+            }
+            // Gone or damaged: nobody can be given it any more.
+            Ok(None) => kept = wanted,
+            Err(error) => {
+                tracing::warn!(%error, id = id.as_str(), "a crash report cannot be read and is not sent on");
+                kept = wanted;
+            }
+        }
+        if kept >= wanted {
+            self.crash_files().delivered(id);
+        }
+    }
+
+    /// Logs it and tells it as an event, unless that was told better.
+    fn tell_crash(&self, report: &Report) {
+        let Report { node, name, kind, reason, .. } = report;
+        tracing::warn!(%node, id = report.id.as_str(), kind = kind.name(), reason, "a crash report is kept");
+        let (kind, how) = if report.fatal {
+            let Some(how) = self.ends.note_end(report) else { return };
+            (event::Kind::Crash, how)
+        } else {
+            (event::Kind::Failure, format!("had a failure and goes on: {reason}"))
+        };
+        self.timeline.record_events(vec![Event::of_node(kind, *node, format!("node {node} ({name}) {how}"))]);
+    }
+
+    /// Keeps a report of another node, which must be its own.
+    pub async fn keep_crash(&self, from: NodeId, bytes: &[u8]) -> DiagnosisResponse {
+        if bytes.len() > CRASH_BYTES_MAX {
+            return DiagnosisResponse::Nothing;
+        }
+        let report = match Report::parse(bytes) {
+            Ok(report) if report.node == from => report,
+            Ok(report) => {
+                tracing::warn!(%from, of = %report.node, "a node sent a crash report of another one; it is not kept");
+                return DiagnosisResponse::Nothing;
+            }
+            Err(error) => {
+                tracing::warn!(%from, %error, "a node sent a crash report that is none; it is not kept");
+                return DiagnosisResponse::Nothing;
+            }
+        };
+        // One at a time: each makes room for itself.
+        static TURN: Mutex<()> = Mutex::new(());
+        let crashes = self.crash_files();
+        let kept = worker::block("keeping a crash report", move || {
+            let _turn = TURN.lock();
+            let io = |source| NodeError::Io { doing: "keeping a crash report", source };
+            let is_new = crashes.read(&report.id).map_err(io)?.is_none();
+            crashes.keep(&report).map_err(io)?;
+            Ok(is_new.then_some(report))
+        });
+        match kept.await {
+            Ok(new) => {
+                new.iter().for_each(|report| self.tell_crash(report));
+                DiagnosisResponse::Kept
+            }
+            Err(error) => {
+                tracing::warn!(%from, %error, "a crash report of another node could not be kept");
+                DiagnosisResponse::Nothing
+            }
+        }
+    }
+
+    /// Answers a courier, who may ask for one thing only.
+    pub async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+        let response = match RequestFrame::decode(bytes) {
+            Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
+                if let DiagnosisRequest::KeepCrash(report) = *request {
+                    Response::Diagnosis(Box::new(self.keep_crash(from, &report.0).await))
+                } else {
+                    Response::Refused(Why::NotOwner)
+                }
+            }
+            Ok(_) | Err(_) => Response::Refused(Why::NotOwner),
+        };
+        let steady_ms = time::steady_ms().0;
+        ResponseFrame {
+            view: self.control.view().index,
+            steady_ms,
+            standing: None,
+            floor: 0,
+            purged: None,
+            stamp: self.cluster.stamp(),
+            response,
+        }
+        .encode()
+    }
+
+    /// The reports that this node keeps, in short.
+    pub async fn find_crashes(&self) -> DiagnosisResponse {
+        let reports = list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
+        DiagnosisResponse::Crashes(reports.iter().map(|short| Blob(short.encode().into())).collect())
+    }
+
+    /// The reports that this node keeps and that say something, in short.
+    pub async fn search_crashes(&self, search: &Search) -> DiagnosisResponse {
+        let filter = match Filter::new(search) {
+            Ok(filter) => filter,
+            Err(error) => return DiagnosisResponse::Refused(error.to_string()),
+        };
+        // Each reads a disk and uses a core for a moment, as looking through a book does.
+        let Ok(turn) = self.permits.enter_log_search() else {
+            return DiagnosisResponse::Refused("too many look at once".to_owned());
+        };
+        let crashes = self.crash_files();
+        let found = worker::block("looking through crash reports", move || {
+            let _turn = turn;
+            let found = crashes.find(&|report| filter.fits(report), Some(time::mono() + CRASH_SEARCH_BUDGET));
+            found.map_err(|source| NodeError::Io { doing: "looking through crash reports", source })
+        });
+        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::CrashesFound {
+            reports: found.reports.iter().map(|short| Blob(short.encode().into())).collect(),
+            cut: found.cut,
+        })
+    }
+
+    /// A whole report, where this node keeps it.
+    pub async fn find_crash(&self, id: &str) -> DiagnosisResponse {
+        let Some(id) = CrashId::parse(id) else { return DiagnosisResponse::Crash(None) };
+        let crashes = self.crash_files();
+        let read = worker::block("reading a crash report", move || {
+            crashes.read(&id).map_err(|source| NodeError::Io { doing: "reading a crash report", source })
+        });
+        DiagnosisResponse::Crash(read.await.ok().flatten().map(|report| Blob(report.encode().into())))
+    }
+}
+
+/// The crash reports in a data directory.
+pub async fn list(data: &Path) -> Result<Listing, NodeError> {
+    let crashes = Crashes::of(data);
+    let doing = "listing crash reports";
+    worker::block(doing, move || crashes.list().map_err(|source| NodeError::Io { doing, source })).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::PANIC_KINDS;
+    use super::PANICS_A_MINUTE;
+    use super::{Repeats, WINDOW};
+    use ringfort_base::time;
+
+    #[test]
+    fn the_same_again_is_counted_and_told_with_the_next_report() {
+        let (mut repeats, now) = (Repeats::default(), time::mono());
+        for _ in 0..PANICS_A_MINUTE {
+            assert_eq!(repeats.admit("a", now), Some(0));
+        }
+        assert_eq!([repeats.admit("a", now), repeats.admit("a", now), repeats.admit("b", now)], [None, None, Some(0)]);
+        assert_eq!(repeats.admit("a", now + WINDOW), Some(2));
+    }
+
+    #[test]
+    fn causes_without_end_take_no_memory_without_end() {
+        let (mut repeats, now) = (Repeats::default(), time::mono());
+        let reported = (0..10_000).filter(|cause| repeats.admit(&cause.to_string(), now).is_some()).count();
+        assert_eq!((reported, repeats.0.len()), (PANIC_KINDS, PANIC_KINDS));
+        assert_eq!(repeats.admit("new", now + WINDOW + Duration::from_millis(1)), Some(0));
+    }
+}

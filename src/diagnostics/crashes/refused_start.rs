@@ -1,0 +1,129 @@
+//! A start that is refused before a worker runs: the other nodes get the same error message that the terminal shows. Once for
+//! each reason within a while, as a service manager tries again every few seconds.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::crashes::{classify, courier};
+use ringfort_base::exit::Exit;
+use ringfort_base::flight::CrashContext;
+use ringfort_base::limits::COURIER_BUDGET;
+use ringfort_base::{checksum, time};
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
+use ringfort_proto::diagnostics::dates;
+use ringfort_store::crashes::Crashes;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::{data_dir, identity};
+
+/// A start that is refused again for the same reason within this time is not told once more: what starts it does so each few
+/// seconds, and others would hear of nothing else.
+const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
+
+/// Tells the others, as far as the directory says who this node is and whom to tell, and no other process has it: that one
+/// runs, whatever somebody starts beside it. Returns after [`COURIER_BUDGET`] at the latest.
+pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
+    if let Some(report) = report(data, exit, sentence) {
+        deliver_report(data, report).await;
+    }
+}
+
+/// The same of a worker that ended before it had the directory, and is not started again.
+pub async fn deliver_report(data: &Path, report: Report) {
+    if report.node.0 == 0 || !may_tell(data) {
+        return;
+    }
+    let Some(report) = kept(data, report) else { return };
+    match tokio::time::timeout(COURIER_BUDGET, courier::deliver(data, &report)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(reason)) => tracing::debug!(reason, "others could not be told why this start is refused"),
+        Err(_late) => tracing::debug!("others could not be told in time why this start is refused"),
+    }
+}
+
+fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
+    let who = identity::read(&data.join("identity")).ok().flatten()?;
+    if !may_tell(data) {
+        return None;
+    }
+    let reason = format!("exit status {}: {}; it did not start: {sentence}", exit.code(), exit.means());
+    let mut report = classify::report(who.node, Kind::Exit, reason, &CrashContext::default())?;
+    report.name = who.name;
+    Some(report.finish())
+}
+
+fn may_tell(data: &Path) -> bool {
+    data_dir::refuse_root(data).is_ok()
+        && courier::knows_peers(data)
+        && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
+}
+
+/// Keeps it, where that may be. Returns what is to be sent; nothing, where others were told the same since the node last ran.
+fn kept(data: &Path, report: Report) -> Option<Report> {
+    let (crashes, ran) = (Crashes::of(data), courier::peers_noted(data).ok()?);
+    let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
+    // A date after now comes from a wrong clock, and says nothing about what was told lately.
+    let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
+    let ran_ms = if ran_ms > latest_ms { 0 } else { ran_ms };
+    let from_ms = report.at_ms.saturating_sub(time::millis(REFUSAL_AGAIN)).max(ran_ms);
+    let is_same = |other: &Report| {
+        other.node == report.node
+            && other.fingerprint == report.fingerprint
+            && (from_ms..=latest_ms).contains(&other.at_ms)
+    };
+    let known = crashes.find(&is_same, None).ok().and_then(|found| found.reports.into_iter().next());
+    if let Some(known) = known {
+        let waits = crashes.undelivered().contains(&known.id);
+        return crashes.read(&known.id).ok().flatten().filter(|_| waits);
+    }
+    // What root writes in another user's directory that user could not remove.
+    let is_ours = ran.uid() == rustix::process::geteuid().as_raw();
+    if is_ours && crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id)).is_ok() {
+        return Some(report);
+    }
+    // Where nothing can be noted here, the others know it by its name.
+    let again_ms = time::millis(REFUSAL_AGAIN);
+    let (ran_s, ran_ns) = (ran.mtime().to_le_bytes(), ran.mtime_nsec().to_le_bytes());
+    let digest = checksum::sha256(&[report.reason.as_bytes(), &ran_s, &ran_ns]);
+    let draw = digest.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
+    let id = CrashId::new(report.at_ms - report.at_ms % again_ms, report.node, draw);
+    Some(Report { id, ..report })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::crashes::courier::PeerList;
+    use ringfort_base::exit::Exit;
+    use ringfort_base::id::NodeId;
+    use ringfort_proto::diagnostics::crash::Report;
+    use ringfort_store::crashes::Crashes;
+    use ringfort_store::{data_dir, identity};
+
+    #[test]
+    fn a_refusal_is_told_once_for_a_reason_also_where_nothing_can_be_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        let told = |sentence: &str| super::report(data, Exit::Config, sentence);
+        assert_eq!(told("no"), None, "nobody knows who it is");
+        std::fs::create_dir(data.join("identity")).unwrap();
+        std::fs::create_dir(data.join("blackbox")).unwrap();
+        let who = identity::create(&data.join("identity"), "n").unwrap();
+        identity::confirm(&data.join("identity"), &who).unwrap();
+        assert_eq!(told("no"), None, "nobody is to be told");
+        PeerList::of_one(NodeId(9), "127.0.0.1:1").write(data).unwrap();
+        let kept = |sentence: &str| super::kept(data, told(sentence).unwrap());
+        let first = kept("no").unwrap();
+        assert_eq!(first.reason, "exit status 78: the configuration is wrong; it did not start: no");
+        assert_eq!(kept("no"), Some(first.clone()), "it is not delivered yet");
+        Crashes::of(data).delivered(&first.id);
+        assert_eq!((kept("no"), kept("other").is_some()), (None, true));
+        // A file is in the way.
+        std::fs::remove_dir_all(data.join("crashes")).unwrap();
+        std::fs::write(data.join("crashes"), "").unwrap();
+        let ids = |report: Option<Report>| report.unwrap().id;
+        let again = ids(kept("no"));
+        assert!(again == ids(kept("no")) && again != ids(kept("other")) && again.node() == who.node);
+        let _held = data_dir::lock(data).unwrap();
+        assert_eq!(told("no"), None, "another one runs there");
+    }
+}

@@ -1,0 +1,145 @@
+//! Collects the crash reports of all nodes, merges duplicates and names the nodes that did not answer.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use crate::crashes;
+use crate::crashes::CrashReports;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::filter::Search;
+use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report, Short};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_runtime::error::NodeError;
+
+/// Reports that are shown at most: those of every node of a large cluster.
+const SHOWN_MAX: usize = 5000;
+
+/// A report in short, and who keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CrashView {
+    #[serde(flatten)]
+    pub crash: Short,
+    /// Nodes on which it was found.
+    pub kept_on: Vec<NodeId>,
+}
+
+/// A node that said nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SilentNode {
+    pub node: NodeId,
+    /// Why, for people.
+    pub reason: &'static str,
+}
+
+/// All that is known.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CrashesView {
+    /// Reports, the newest first.
+    pub crashes: Vec<CrashView>,
+    /// Who did not answer: what only these keep is missing.
+    pub unheard: Vec<SilentNode>,
+    /// Files of this node that are no reports any more.
+    pub damaged: Vec<String>,
+}
+
+/// Which reports are meant. Everything that is not given fits.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct CrashQuery {
+    pub kind: Option<Kind>,
+    /// Of the node with this number or name.
+    pub node: Option<String>,
+    /// From then on, wall milliseconds.
+    pub since_ms: Option<u64>,
+    pub until_ms: Option<u64>,
+    pub search: Search,
+}
+
+impl CrashQuery {
+    /// Whether it is meant, but for what its report says.
+    pub(crate) fn takes(&self, crash: &Short) -> bool {
+        let at_ms = time::parse_rfc3339(&crash.at).unwrap_or_default();
+        self.kind.is_none_or(|kind| crash.kind == kind)
+            && self.node.as_ref().is_none_or(|node| crash.name == *node || crash.node.to_string() == *node)
+            && self.since_ms.is_none_or(|since| at_ms >= since)
+            && self.until_ms.is_none_or(|until| at_ms <= until)
+    }
+}
+
+impl CrashReports {
+    /// All crash reports that the cluster keeps.
+    pub(crate) async fn all(&self) -> CrashesView {
+        self.matching(&CrashQuery::default()).await
+    }
+
+    /// Those that are meant.
+    pub async fn matching(&self, query: &CrashQuery) -> CrashesView {
+        let request = match &query.search {
+            Search { text: None, regex: None } => DiagnosisRequest::Crashes,
+            search => DiagnosisRequest::FindCrashes(search.clone()),
+        };
+        let own = async {
+            if let DiagnosisRequest::FindCrashes(search) = &request {
+                return self.search_crashes(search).await;
+            }
+            self.find_crashes().await
+        };
+        let (mut found, mut unheard) = (BTreeMap::<CrashId, CrashView>::new(), Vec::new());
+        for said in self.cluster.diagnose_all(&request, own).await {
+            let reports = match said.found {
+                Ok(DiagnosisResponse::Crashes(reports)) => reports,
+                Ok(DiagnosisResponse::CrashesFound { reports, cut }) => {
+                    if cut {
+                        let reason = "it has too many reports to look through in time: older ones are missing";
+                        unheard.push(SilentNode { node: said.node, reason });
+                    }
+                    reports
+                }
+                Ok(DiagnosisResponse::Refused(_)) => {
+                    unheard.push(SilentNode { node: said.node, reason: "too many look at once there" });
+                    continue;
+                }
+                Ok(_) => {
+                    unheard.push(SilentNode { node: said.node, reason: "its answer is not understood" });
+                    continue;
+                }
+                Err(reason) => {
+                    unheard.push(SilentNode { node: said.node, reason });
+                    continue;
+                }
+            };
+            let meant = reports.iter().take(SHOWN_MAX).filter_map(|short| Short::parse(&short.0));
+            for crash in meant.filter(|crash| query.takes(crash)) {
+                let view = CrashView { crash, kept_on: Vec::new() };
+                found.entry(view.crash.id.clone()).or_insert(view).kept_on.push(said.node);
+            }
+        }
+        let damaged = crashes::list(self.disk.dir()).await.map(|listing| listing.damaged).unwrap_or_default();
+        let (mut found, now_ms) = (Vec::from_iter(found.into_values()), time::wall_ms());
+        found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
+        CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
+    }
+
+    /// A whole report, from whoever keeps it.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`] where nobody who answers does.
+    pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
+        let missing = || NodeError::NotFound { what: "crash report", name: id.to_owned() };
+        let id = CrashId::parse(id).ok_or_else(missing)?;
+        let mut answers = vec![Ok(self.find_crash(id.as_str()).await)];
+        if !matches!(answers.as_slice(), [Ok(DiagnosisResponse::Crash(Some(_)))]) {
+            let all = self
+                .cluster
+                .diagnose_all(&DiagnosisRequest::Crash { id: id.as_str().to_owned() }, self.find_crash(id.as_str()))
+                .await;
+            answers.extend(all.into_iter().map(|said| said.found));
+        }
+        let reports = answers.into_iter().filter_map(|answer| match answer {
+            Ok(DiagnosisResponse::Crash(Some(report))) => Report::parse(&report.0).ok(),
+            Ok(_) | Err(_) => None,
+        });
+        reports.into_iter().find(|report| report.id == id).ok_or_else(missing)
+    }
+}

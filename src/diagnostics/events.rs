@@ -1,0 +1,125 @@
+//! The event stream reads the timeline's tail in memory. A restart empties that tail, and followers learn that they
+//! missed events. [`watcher`] finds the events.
+
+use std::fmt;
+
+use serde::Serialize;
+use tokio::sync::watch;
+
+use crate::timeline::Timeline;
+use ringfort_base::id::NodeId;
+use ringfort_base::{flight, time};
+use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent};
+
+pub mod watcher;
+
+/// Names an event: `NODE.START.NUMBER`. Another node, and each life of a node, counts its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventId {
+    pub node: NodeId,
+    pub start: u64,
+    pub seq: u64,
+}
+
+impl EventId {
+    /// Reads one.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split('.').map(str::parse::<u64>);
+        let (node, start, seq) = (parts.next()?.ok()?, parts.next()?.ok()?, parts.next()?.ok()?);
+        parts.next().is_none().then_some(Self { node: NodeId(node), start, seq })
+    }
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}.{}", self.node, self.start, self.seq)
+    }
+}
+
+/// An event for programs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct EventView {
+    pub id: String,
+    pub kind: &'static str,
+    /// When this node saw it.
+    pub at: String,
+    /// With whom, where it is about a node.
+    pub node: Option<NodeId>,
+    pub code: Option<&'static str>,
+    /// For people.
+    pub text: String,
+}
+
+/// What follows an event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Following {
+    /// Whether there was more than what is given: it is not kept, or was another node's.
+    pub missed: bool,
+    /// In order.
+    pub events: Vec<EventView>,
+    /// To ask for those behind.
+    pub last: EventId,
+}
+
+impl Timeline {
+    /// That this node read its configuration anew.
+    pub(crate) fn record_reload(&self, by: &str, changed: &str) {
+        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+        let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
+        let event = Event::of_node(Kind::ConfigReloaded, node, text);
+        self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);
+    }
+
+    pub(crate) fn record_events(&self, events: Vec<Event>) {
+        if events.is_empty() {
+            return;
+        }
+        let now = time::rfc3339(time::wall_ms());
+        events.iter().for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
+        self.append_to_timeline(events);
+    }
+
+    /// Hears of further events.
+    #[must_use]
+    pub fn new_events(&self) -> watch::Receiver<u64> {
+        self.last_seq.subscribe()
+    }
+
+    /// All that is kept behind this one; without one, all that is kept.
+    #[must_use]
+    pub fn events_after(&self, id: Option<EventId>) -> Following {
+        let mine = EventId { node: self.cluster.who.node, start: self.life(), seq: 0 };
+        let known = id.filter(|id| (id.node, id.start) == (mine.node, mine.start));
+        let kept = self.recent.lock();
+        let rest = kept.after(known.map_or(0, |id| id.seq));
+        let last = EventId { seq: kept.last(), ..mine };
+        let events = rest.events.into_iter().map(|told| view(EventId { seq: told.seq, ..mine }, told)).collect();
+        // Who asks for the first time cannot have missed anything.
+        Following { missed: id.is_some() && (known.is_none() || rest.missed), events, last }
+    }
+
+    pub(crate) fn life(&self) -> u64 {
+        self.cluster.marks.read(|marks| marks.starts)
+    }
+}
+
+fn view(id: EventId, told: NumberedEvent) -> EventView {
+    let NumberedEvent { at_ms, event: Event { kind, node, code, text, .. }, .. } = told;
+    EventView { id: id.to_string(), kind: kind.name(), at: time::rfc3339(at_ms), node, code, text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::EventId;
+    use ringfort_base::id::NodeId;
+
+    #[test]
+    fn an_id_is_read_as_it_is_written_and_nothing_else_is_one() {
+        let id = EventId { node: NodeId(3), start: 17, seq: 42 };
+        assert_eq!((id.to_string().as_str(), EventId::parse("3.17.42")), ("3.17.42", Some(id)));
+        for bad in ["", "3", "3.17", "3.17.42.1", "3.17.-1", "a.b.c", "3.17.99999999999999999999"] {
+            assert_eq!(EventId::parse(bad), None, "{bad}");
+        }
+    }
+}

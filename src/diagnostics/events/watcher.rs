@@ -1,0 +1,195 @@
+//! Watches the cluster, and records each change as an event. `proto::diagnostics::event` decides what a change is.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::alarms::Alarms;
+use crate::timeline::Timeline;
+use ringfort_base::id::NodeId;
+use ringfort_base::{flight, time};
+use ringfort_cluster::durability::Durability;
+use ringfort_cluster::handoff::Handoff;
+use ringfort_cluster::repair::Repair;
+use ringfort_cluster::ring;
+use ringfort_control::message;
+use ringfort_proto::access::audit::Chain;
+use ringfort_proto::cluster::member::view::{Reason, Status};
+use ringfort_proto::control::State;
+use ringfort_proto::control::members::Member;
+use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_proto::diagnostics::event::presence::{Change, Presence};
+use ringfort_proto::diagnostics::event::{
+    AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs,
+};
+use ringfort_proto::diagnostics::{event, timeline};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::status::drain_of;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::stopping::Stopping;
+
+/// How often a node looks for what nobody tells it of, such as its own alarms.
+const EVENTS_TICK: Duration = Duration::from_secs(1);
+
+/// How long the beginning waits for the disk to say how the life before ended.
+const TIMELINE_LOOK_BACK: Duration = Duration::from_secs(2);
+
+/// Turns changes of the cluster into events.
+pub struct EventWatcher {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    stopping: Stopping,
+    durability: Arc<Durability>,
+    handoff: Arc<Handoff>,
+    repair: Arc<Repair>,
+    timeline: Arc<Timeline>,
+    alarms: Arc<Alarms>,
+}
+
+impl EventWatcher {
+    pub fn new(
+        runtime: &Runtime,
+        durability: Arc<Durability>,
+        handoff: Arc<Handoff>,
+        repair: Arc<Repair>,
+        timeline: Arc<Timeline>,
+        alarms: Arc<Alarms>,
+    ) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            durability,
+            handoff,
+            repair,
+            timeline,
+            alarms,
+        }
+    }
+
+    /// Looks at the cluster whenever something may have changed, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (mut moved, mut sights) = (self.control.moved(), self.cluster.sights());
+        let mut tick = tokio::time::interval(EVENTS_TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Of what is wrong at the beginning the first look tells.
+        let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
+        note_members(&before);
+        let mut presence = Presence::default();
+        log_members(&mut presence, &before);
+        let mut repairs = Repairs::default();
+        let mut orders = self.control.state().audit_chain(Chain::All).head().seq;
+        self.record_start().await;
+        loop {
+            tokio::select! {
+                () = self.stopping.begun() => {
+                    let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+                    let stops = format!("node {node} ({name}) stops, as it was told");
+                    let mut events: Vec<Event> =
+                        repairs.end().map(|repaired| Event::repaired(node, repaired)).into_iter().collect();
+                    events.push(Event::of_node(Kind::NodeStopped, node, stops));
+                    return self.timeline.record_events(events);
+                }
+                Ok(()) = moved.changed() => {}
+                Ok(()) = sights.changed() => {}
+                _at = tick.tick() => {}
+            }
+            let mut after = self.scene();
+            after.leader = after.leader.or(before.leader);
+            if before.members != after.members {
+                note_members(&after);
+            }
+            log_members(&mut presence, &after);
+            let mut events = self.orders_behind(&mut orders);
+            events.extend(event::between(&before, &after));
+            let brought = self.repair.counts.brought.load(Ordering::Relaxed);
+            let repaired = repairs.look(brought, time::steady_ms().0);
+            events.extend(repaired.map(|repaired| Event::repaired(self.cluster.who.node, repaired)));
+            self.timeline.record_events(events);
+            before = after;
+        }
+    }
+
+    /// That this node began, and how its life before ended.
+    async fn record_start(&self) {
+        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+        let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.timeline.last_unclean_exit()).await.ok().flatten();
+        let ended = ended.map(|how| Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}")));
+        let mut events: Vec<Event> = ended.into_iter().collect();
+        let began = format!("node {node} ({name}) started");
+        events.push(Event::of_node(Kind::NodeStarted, node, began));
+        self.timeline.record_events(events);
+    }
+
+    /// What operators ordered since the last look.
+    fn orders_behind(&self, seen: &mut u64) -> Vec<Event> {
+        let state = self.control.state();
+        let chain = state.audit_chain(Chain::All);
+        let entries = chain.after(*seen).map(|(_, entry)| entry);
+        let told = entries.filter(|entry| timeline::orders::is_told(&entry.what));
+        let events = told.map(|entry| Event::ordered(entry.seq, &entry.by.name, &entry.what)).collect();
+        *seen = chain.head().seq;
+        events
+    }
+
+    fn scene(&self) -> ClusterSnapshot {
+        let (state, sight, me) = (self.control.state(), self.cluster.sight(), self.cluster.who.node);
+        let member = |(node, member): (&NodeId, &Member)| {
+            let (status, reason) = match sight.get(node) {
+                _ if *node == me => (Status::Up, Reason::Answers),
+                Some(seen) => (seen.status, seen.reason),
+                None => (Status::Down, Reason::NeverHeard),
+            };
+            let drained = drain_of(member).map(|drain| drain.reason);
+            let (name, reason) = (member.name.clone(), reason.in_words());
+            let addresses = member.addresses.clone();
+            (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
+        };
+        let message::Status { leader, term, .. } = self.control.group.status();
+        // Before what they are about, which otherwise could be told of after its alarm.
+        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
+        ClusterSnapshot {
+            members: state.members.iter().map(member).collect(),
+            layout: layout_seen(&state),
+            staged: state.staged.as_ref().map(|staged| staged.version),
+            leader: leader.map(|leader| (NodeId(leader), term)),
+            paused: self.handoff.pause().map(|pause| pause.reason),
+            recovering: self.durability.loss().and_then(|loss| loss.why).map(|why| (me, why)),
+            alarms,
+            at_ms: time::wall_ms(),
+        }
+    }
+}
+
+fn seen(alarm: Alarm) -> AlarmSnapshot {
+    let Alarm { since_ms, cause, to_do, .. } = alarm;
+    AlarmSnapshot { since_ms, cause, to_do }
+}
+
+/// For whoever looks at how this process ended.
+fn note_members(scene: &ClusterSnapshot) {
+    let line = |(node, seen): (&NodeId, &MemberSnapshot)| {
+        format!("node {node} ({}) {:?}: {}", seen.name, seen.status, seen.reason)
+    };
+    flight::note_members(&scene.members.iter().map(line).collect::<Vec<_>>());
+}
+
+/// For whoever watches the log of this machine.
+fn log_members(presence: &mut Presence, scene: &ClusterSnapshot) {
+    for (machine, change) in presence.look(scene) {
+        match change {
+            Change::Down(cause) => tracing::warn!(machine, cause, "another machine is down"),
+            Change::UpAgain => tracing::info!(machine, "another machine is up again"),
+            Change::Stops(how) => tracing::info!(machine, how, "another machine stops as planned"),
+            Change::Leaves => tracing::info!(machine, "another machine gives away its data and leaves"),
+            Change::Left => tracing::info!(machine, "another machine is no member any more"),
+        }
+    }
+}
+
+fn layout_seen(state: &State) -> LayoutSnapshot {
+    let ring::Phases { settled, both, read_next } = ring::phases_of(&state.layout);
+    LayoutSnapshot { planned: state.layout.planned, settled, both, read_next }
+}

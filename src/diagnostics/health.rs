@@ -1,0 +1,162 @@
+//! Checks free disk space and the progress of the index every half second.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use ringfort_base::allocator;
+use ringfort_base::exit;
+use ringfort_base::exit::Exit;
+use ringfort_base::limits::INDEX_STALL_EXIT;
+use ringfort_cluster::last_words;
+use ringfort_runtime::disk::{DataDisk, Health};
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::index::salvage;
+use ringfort_store::partition::open::DiskStore;
+use ringfort_store::roots::{Files, Roots};
+use ringfort_store::space;
+
+mod files;
+
+/// Requests between two looks at the disk below which the node rests, probes and scrapes included: memory that a burst
+/// before took goes back then.
+const RESTING_REQUESTS_MAX: u64 = 20;
+/// Looks at the disk after which a node that rests gives memory back again: half a minute.
+const RESTING_LOOKS: u64 = 60;
+/// The index writer may make no progress for this long before an alarm is raised: far above any compaction stall.
+const INDEX_STALL_ALARM: Duration = Duration::from_secs(5);
+/// How often free space is looked at: at full speed about 30 MiB are written in between.
+const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// Notices when a burst of requests is over.
+#[derive(Default)]
+struct Rest {
+    seen: u64,
+    /// Looks since the node was last busy.
+    quiet: u64,
+}
+
+impl Rest {
+    /// Whether to give memory back, from how many requests the node has answered so far: when its rest begins, and then now
+    /// and then, as the work for other nodes takes memory too.
+    fn is_due(&mut self, answered: u64) -> bool {
+        let busy = answered.saturating_sub(self.seen) > RESTING_REQUESTS_MAX;
+        (self.seen, self.quiet) = (answered, if busy { 0 } else { self.quiet + 1 });
+        self.quiet % RESTING_LOOKS == 1
+    }
+}
+
+/// Watches free space, the index, and whether the files of this node are still there.
+pub struct DiskMonitor {
+    disk: Arc<DataDisk>,
+    stopping: Stopping,
+    store: Arc<DiskStore>,
+    telemetry: Arc<Telemetry>,
+    roots: Roots,
+    files: Mutex<Files>,
+}
+
+impl DiskMonitor {
+    pub fn new(runtime: &Runtime) -> Self {
+        Self {
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+            store: runtime.store.clone(),
+            telemetry: runtime.telemetry.clone(),
+            roots: Roots::note(runtime.disk.dir()),
+            files: Mutex::default(),
+        }
+    }
+
+    /// Looks at free space and the index now.
+    ///
+    /// # Errors
+    /// Of the operating system.
+    pub fn check_disk(&self) -> std::io::Result<()> {
+        self.look_at_roots();
+        let space = space::look(self.disk.dir())?;
+        let disk_full = space.is_short(self.disk.reserve());
+        self.store.progress().hold_proofs(!space.has_files_for_a_proof());
+        self.store.set_short_of_space(disk_full);
+        let index_slow = self.store.progress().busy_for() > INDEX_STALL_ALARM;
+        let mut health = self.disk.health.write();
+        if disk_full != health.disk_full {
+            let (free, reserve, files) = (space.free, self.disk.reserve(), space.files.map(|files| files.free));
+            tracing::warn!(disk_full, free, reserve, files, "the disk's state changed");
+        }
+        *health = Health { space: Some(space), disk_full, index_slow, ..health.clone() };
+        Ok(())
+    }
+
+    fn look_at_roots(&self) {
+        let gone = self.roots.gone(self.disk.dir()).map(|place| place.display().to_string());
+        let mut health = self.disk.health.write();
+        if gone != health.gone {
+            tracing::error!(gone, "whether the directories of this node are there changed");
+            health.gone = gone;
+            self.store.set_adrift(health.keeps_nothing());
+        }
+    }
+
+    /// Runs as long as the process does. It ends the process if the index is stuck or broken.
+    pub async fn run(self: Arc<Self>) {
+        let mut every = tokio::time::interval(DISK_CHECK_EVERY);
+        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut rest = Rest::default();
+        loop {
+            every.tick().await;
+            if rest.is_due(self.telemetry.total()) {
+                let _only_later = worker::block("giving memory back", || {
+                    allocator::give_back();
+                    Ok(())
+                })
+                .await;
+            }
+            if let Err(error) = self.check_disk() {
+                tracing::error!(%error, "free space cannot be seen");
+            }
+            self.check_files().await;
+            self.look_at_index();
+        }
+    }
+
+    fn look_at_index(&self) {
+        let progress = self.store.progress();
+        let index = self.disk.dir().join("index");
+        if let Some(failure) = progress.failure() {
+            let mut health = self.disk.health.write();
+            health.index_lacked_room |= failure.full || health.disk_full;
+            let lacked_room = health.index_lacked_room;
+            // A new start does not help before there is room.
+            let room = health.space.is_some_and(|space| !space.is_short(self.disk.reserve()));
+            drop(health);
+            if room && !self.stopping.has_begun() {
+                if lacked_room {
+                    // Its tables are whole and the journal has the rest: no rebuild, which would need as much room again.
+                    tracing::error!(reason = failure.reason, "the index found no room; the process starts anew");
+                    // Without last words: there is room, so writes would be taken while they are said.
+                    exit::die(Exit::TryAgain);
+                }
+                end_for_rebuild(&index, &failure.reason);
+            }
+        } else if progress.busy_for() > INDEX_STALL_EXIT {
+            tracing::error!("the index has made no progress for a minute; the process starts anew");
+            last_words::last_words("its index made no progress for a minute");
+            exit::die(Exit::TryAgain);
+        }
+    }
+}
+
+/// The next start reads what the index's tables still hold into a new one.
+fn end_for_rebuild(index: &Path, reason: &str) {
+    tracing::error!(reason, "the index failed; the process starts anew and rebuilds it");
+    if let Err(error) = salvage::ask_for_rebuild(index, reason) {
+        tracing::error!(%error, "the wish for a rebuild could not be noted");
+    }
+    // Its report says why; last words would only keep those waiting whom the next start serves.
+    exit::die(Exit::TryAgain);
+}

@@ -1,0 +1,33 @@
+//! Detects files that were removed under a running node. The node still has their content until it stops.
+
+use std::sync::Arc;
+
+use crate::health::DiskMonitor;
+use ringfort_runtime::worker;
+
+impl DiskMonitor {
+    pub(super) async fn check_files(self: &Arc<Self>) {
+        let this = self.clone();
+        let looked = worker::block("looking for its files", move || {
+            let (store, journal) = (&this.store, this.disk.dir().join("journal"));
+            let mut files = this.files.lock();
+            Ok(files.taken(|| store.files(&journal)))
+        });
+        let taken = match looked.await {
+            Ok(taken) => taken,
+            Err(error) => {
+                tracing::warn!(%error, "whether the files of this node are there cannot be seen");
+                return;
+            }
+        };
+        let mut health = self.disk.health.write();
+        if taken != health.taken {
+            tracing::error!(?taken, "whether the files of this node are there changed");
+            health.taken = taken;
+            self.store.set_adrift(health.keeps_nothing());
+            drop(health);
+            // What the index has proven, the next start needs no segment for.
+            self.store.progress().settle();
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! What this node sees of each other one. One view says that a link is bad; the views of all nodes together say whose fault it is.
+
+use std::cell::LazyCell;
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::inside::Introspection;
+use ringfort_base::time;
+use ringfort_net::half_open;
+use ringfort_net::peer::trouble::Kind;
+
+/// Another node, from here.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerView {
+    pub node: u64,
+    pub name: String,
+    /// As in the list of members.
+    pub state: String,
+    /// The median of the last ones.
+    pub round_trip_ms: Option<u64>,
+    /// The last pings that it answered,
+    pub pings: usize,
+    /// and how many of them took as long as after a lost packet.
+    pub pings_late: usize,
+    /// Connections to it that broke in the last minute.
+    pub breaks: usize,
+    /// How the last try to connect failed, where it is not connected.
+    pub connect: Option<Connect>,
+    /// The same for people.
+    pub detail: Option<String>,
+}
+
+/// How a try to connect failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Connect {
+    /// Its machine answers that nothing listens there.
+    Refused,
+    /// Its machine accepts the connection, and nothing is said on it.
+    Mute,
+    /// Nothing comes back, but its own tries to connect arrive here.
+    OneWay,
+    /// Nobody has its address on the network.
+    Unreachable,
+    Timeout,
+    /// Also what a later release tells apart.
+    #[serde(other)]
+    Other,
+}
+
+impl Introspection {
+    /// Blocks.
+    pub(super) fn peers_inside(&self) -> Vec<PeerView> {
+        let (reach, callers) = (&self.membership.reach, LazyCell::new(half_open::callers));
+        let calls = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| callers.contains(&at.ip()));
+        let others = self.membership.list().into_iter().filter(|member| member.id != self.cluster.who.node);
+        let views = others.map(|member| {
+            let (pings, trouble) = (self.cluster.pings(member.id), reach.trouble(member.id));
+            let connect = trouble.as_ref().map(|trouble| match trouble.kind {
+                Kind::Refused => Connect::Refused,
+                Kind::Mute => Connect::Mute,
+                Kind::NobodyThere => Connect::Unreachable,
+                Kind::NoAnswer if member.addresses.iter().any(calls) => Connect::OneWay,
+                Kind::NoAnswer => Connect::Timeout,
+                Kind::Stranger | Kind::Here | Kind::NoSuchName | Kind::Other => Connect::Other,
+            });
+            PeerView {
+                node: member.id.0,
+                name: member.name,
+                state: member.state.to_owned(),
+                round_trip_ms: self.cluster.round_trip(member.id).filter(|_| connect.is_none()).map(time::millis),
+                pings: pings.answered,
+                pings_late: pings.late,
+                breaks: reach.breaks(member.id),
+                connect,
+                detail: trouble.map(|trouble| trouble.text),
+            }
+        });
+        views.collect()
+    }
+}

@@ -1,0 +1,387 @@
+//! Merges the logs of all nodes in causal order, on any node. The lines of a silent node come from its black box and
+//! are marked as such.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future;
+use serde::Serialize;
+
+use crate::blackbox::BlackBox;
+use crate::logs;
+use crate::logs::LevelError;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES};
+use ringfort_base::time;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest};
+use ringfort_proto::diagnostics::logline::filter::{Filter, Search, SearchError};
+use ringfort_proto::diagnostics::logline::merge::{Direction, Part};
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::logline::{Key, Level, Record, merge, text};
+use ringfort_proto::diagnostics::{dates, logline};
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
+
+/// How long one node looks through a book for one page: with the way there and back less than what a person notices. What it
+/// has not looked through by then is the next page's.
+const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
+
+/// What is asked of the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogQuery {
+    /// Of one node; of all where none is named.
+    pub node: Option<NodeId>,
+    pub search: Search,
+    /// Only behind this one: the oldest of them first come into a page.
+    pub after: Option<Key>,
+    /// Only before this one: the newest of them come into a page.
+    pub before: Option<Key>,
+    pub lines_max: usize,
+}
+
+impl Default for LogQuery {
+    fn default() -> Self {
+        Self { node: None, search: Search::default(), after: None, before: None, lines_max: LOG_PAGE_LINES }
+    }
+}
+
+/// A line as it is shown.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct LineView {
+    pub at: String,
+    /// The name of its node.
+    pub name: String,
+    #[serde(flatten)]
+    pub record: Record,
+}
+
+/// A node that did not answer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SilentView {
+    pub node: NodeId,
+    pub name: String,
+    /// Why, for people.
+    pub reason: String,
+    /// Who keeps the last lines of it, which are shown in place of its own.
+    pub from_box_on: Option<NodeId>,
+    /// The name of that one.
+    pub from_box_on_name: Option<String>,
+    /// Until when the box has lines.
+    pub box_until: Option<String>,
+}
+
+/// A page of the log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct LogPage {
+    /// The earliest first.
+    pub lines: Vec<LineView>,
+    /// Where to go on in the direction asked for; null where nothing more fits.
+    pub next: Option<String>,
+    /// The last line: what comes later is behind it.
+    pub newest: Option<String>,
+    /// Nodes that did not answer.
+    pub silent: Vec<SilentView>,
+    /// Lines that could not be read.
+    pub damaged: u64,
+}
+
+/// What one node told, with where it was from.
+struct NodeLines {
+    node: NodeId,
+    found: LinesFound,
+    box_on: Option<NodeId>,
+    silent: Option<&'static str>,
+}
+
+struct QueryFilter<'a>(&'a Filter);
+
+impl LineFilter for QueryFilter<'_> {
+    fn may_be_in(&self, block: &[u8]) -> bool {
+        self.0.may_be_in(block)
+    }
+
+    fn takes(&self, line: &[u8]) -> bool {
+        self.0.fits(line)
+    }
+}
+
+/// Searches the logs of all nodes, and changes their levels.
+pub struct LogSearch {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    permits: Arc<Permits>,
+    black_box: Arc<BlackBox>,
+}
+
+impl LogSearch {
+    pub fn new(runtime: &Runtime, black_box: Arc<BlackBox>) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            permits: runtime.permits.clone(),
+            black_box,
+        }
+    }
+
+    /// A page of the log of all nodes, or of one.
+    ///
+    /// # Errors
+    /// [`SearchError`].
+    pub async fn page(&self, query: &LogQuery) -> Result<LogPage, SearchError> {
+        // What cannot be looked for is refused before anybody is asked.
+        Filter::new(query.search.clone(), query.after, query.before)?;
+        let direction = if query.after.is_some() { Direction::Forward } else { Direction::Backward };
+        let nodes: Vec<NodeId> = match query.node {
+            Some(node) => vec![node],
+            None => self.log_nodes(),
+        };
+        let asked = nodes.into_iter().map(|node| self.lines_of(node, query, direction, query.after));
+        let heard = future::join_all(asked).await;
+        Ok(self.page_of(heard, direction, query.lines_max))
+    }
+
+    /// Nodes whose log is looked through where none is named.
+    fn log_nodes(&self) -> Vec<NodeId> {
+        let state = self.control.state();
+        let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
+        let mut nodes: Vec<NodeId> = members.map(|(node, _)| *node).collect();
+        if nodes.is_empty() {
+            nodes.push(self.cluster.who.node);
+        }
+        nodes
+    }
+
+    /// Lines of one node, from itself, or from whoever has the most recent box of it.
+    async fn lines_of(&self, node: NodeId, query: &LogQuery, direction: Direction, after: Option<Key>) -> NodeLines {
+        let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
+        let (search, before) = (query.search.clone(), query.before);
+        let mut request = LinesRequest { of: None, search, after, before, direction, lines_max };
+        let silent = match self
+            .cluster
+            .diagnose_one(node, &DiagnosisRequest::Lines(Box::new(request.clone())), self.find_lines(request.clone()))
+            .await
+        {
+            Ok(DiagnosisResponse::Lines(found)) => {
+                return NodeLines { node, found: *found, box_on: None, silent: None };
+            }
+            Ok(_) => "it cannot say now",
+            Err(reason) => reason,
+        };
+        request.of = Some(node);
+        let said = self
+            .cluster
+            .diagnose_all(&DiagnosisRequest::Lines(Box::new(request.clone())), self.find_lines(request))
+            .await;
+        let boxes = said.into_iter().filter(|said| said.node != node).filter_map(|said| match said.found {
+            Ok(DiagnosisResponse::Lines(found)) => found.last.map(|last| (last, said.node, *found)),
+            Ok(_) | Err(_) => None,
+        });
+        match boxes.max_by_key(|(last, ..)| *last) {
+            Some((_, on, found)) => NodeLines { node, found, box_on: Some(on), silent: Some(silent) },
+            None => NodeLines { node, found: LinesFound::default(), box_on: None, silent: Some(silent) },
+        }
+    }
+
+    fn page_of(&self, heard: Vec<NodeLines>, direction: Direction, lines_max: usize) -> LogPage {
+        let state = self.control.state();
+        let name = |node: NodeId| {
+            state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
+        };
+        let (mut parts, mut silent, mut damaged) = (Vec::new(), Vec::new(), 0);
+        for NodeLines { node, found, box_on, silent: reason } in heard {
+            let LinesFound { lines, reached, damaged: unreadable, last } = found;
+            let records = lines.iter().filter_map(|line| Record::parse(&line.0)).filter(|record| record.node == node);
+            let records: Vec<Record> = records.map(text::plain_record).collect();
+            damaged += unreadable + lines.len().saturating_sub(records.len()) as u64;
+            parts.push(Part { records, reached: reached.map(Stamp) });
+            if let Some(reason) = reason {
+                silent.push(SilentView {
+                    node,
+                    name: name(node),
+                    reason: reason.to_owned(),
+                    from_box_on: box_on,
+                    from_box_on_name: box_on.map(name),
+                    box_until: box_on.and(last).map(|last| time::rfc3339(last.stamp.ms())),
+                });
+            }
+        }
+        let merged = merge::merge(parts, direction, lines_max);
+        let newest = merged.records.last().map(|record| record.key().to_string());
+        let view = |record: Record| LineView { at: time::rfc3339(record.stamp.ms()), name: name(record.node), record };
+        let lines = merged.records.into_iter().map(view).collect();
+        LogPage { lines, next: merged.next.map(|next| next.to_string()), newest, silent, damaged }
+    }
+
+    /// Looks through a book here.
+    pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
+        let dir = match request.of {
+            Some(node) => self.black_box.box_of(node, logs::LOG_DIR),
+            None => self.black_box.blackbox_dir().join(logs::LOG_DIR),
+        };
+        let Ok(turn) = self.permits.enter_log_search() else {
+            return DiagnosisResponse::Refused("too many look at once".to_owned());
+        };
+        let found = worker::block(LOOKING, move || {
+            let _turn = turn;
+            find(&logs::reader(dir), &request).map_err(|source| NodeError::Io { doing: LOOKING, source })
+        });
+        found.await.map_or(DiagnosisResponse::Nothing, |found| DiagnosisResponse::Lines(Box::new(found)))
+    }
+
+    /// Changes what is logged for a time, on one node or on all; the audit has it before. Nodes that did not do so, with
+    /// why. Who asks as the owner of this node is served also while nothing can be written into the audit: that may be just
+    /// what is looked for.
+    ///
+    /// # Errors
+    /// [`LevelOrderError`]; nothing was changed.
+    pub async fn set_level(
+        &self,
+        caller: &Caller,
+        node: Option<NodeId>,
+        target: &str,
+        level: Level,
+        for_ms: u64,
+    ) -> Result<Vec<(NodeId, String)>, LevelOrderError> {
+        logs::check_level(target, for_ms)?;
+        let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
+        let until = time::rfc3339(time::wall_ms().saturating_add(for_ms));
+        let what = format!("logs `{target}` at level {level} on {whose} until {until}");
+        match self.control.order_in_words(caller, what, Command::Note).await {
+            Ok(_) => {}
+            Err(error) if caller.via == Via::Local => {
+                tracing::warn!(%error, part = target, level = level.name(), "a level is changed that the audit does not have");
+            }
+            Err(error) => return Err(error.into()),
+        }
+        let request = DiagnosisRequest::SetLevel { target: target.to_owned(), level, for_ms };
+        let nodes = node.map_or_else(|| self.log_nodes(), |node| vec![node]);
+        let asked = nodes.into_iter().map(|node| {
+            let request = &request;
+            async move {
+                match self
+                    .cluster
+                    .diagnose_one(node, request, async { self.set_level_here(target, level, for_ms) })
+                    .await
+                {
+                    Ok(DiagnosisResponse::LevelSet) => None,
+                    Ok(DiagnosisResponse::Refused(reason)) => Some((node, reason)),
+                    Ok(_) => Some((node, "it cannot do that".to_owned())),
+                    Err(reason) => Some((node, reason.to_owned())),
+                }
+            }
+        });
+        Ok(future::join_all(asked).await.into_iter().flatten().collect())
+    }
+
+    pub fn set_level_here(&self, target: &str, level: Level, for_ms: u64) -> DiagnosisResponse {
+        let Some(logs) = self.black_box.logs() else { return DiagnosisResponse::Nothing };
+        match logs.raise(target, level, for_ms) {
+            Ok(raised) => {
+                let until = time::rfc3339(raised.until_ms);
+                tracing::info!(part = target, level = level.name(), until, "a level is changed for a time");
+                DiagnosisResponse::LevelSet
+            }
+            Err(error) => DiagnosisResponse::Refused(error.to_string()),
+        }
+    }
+}
+
+/// Why a level is not changed. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum LevelOrderError {
+    /// It cannot be changed so.
+    #[error(transparent)]
+    Level(#[from] LevelError),
+    /// It could not be written into the audit.
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
+
+/// See [`find`].
+const LOOKING: &str = "looking through the log";
+
+pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFound> {
+    let filter = Filter::new(request.search.clone(), request.after, request.before);
+    let filter = filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
+    let last = reader.tail(1)?.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key);
+    let end = match request.search.until_ms {
+        Some(_) => u64::MAX,
+        None => logs::open_end(request.search.since_ms.unwrap_or(0), request.of.and(last).map(|last| last.stamp)),
+    };
+    let want = Want {
+        since: filter.since(),
+        until: filter.until().min(end),
+        level_max: filter.level_max(),
+        marks: filter.marks(),
+        lines_max: usize::try_from(request.lines_max)
+            .unwrap_or(usize::MAX)
+            .min(ringfort_base::limits::BOOK_PAGE_LINES_MAX),
+        bytes_max: BOOK_PAGE_BYTES_MAX,
+        deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
+    };
+    let Page { lines, ended, damaged, reached, .. } = match request.direction {
+        Direction::Forward => reader.page(ReadFrom::From(0), &want, &QueryFilter(&filter))?,
+        Direction::Backward => reader.newest(&want, &QueryFilter(&filter))?,
+    };
+    let lines = lines.into_iter().map(|line| Blob(line.bytes.into())).collect();
+    let unseen = match request.direction {
+        Direction::Forward => filter.since(),
+        Direction::Backward => filter.until(),
+    };
+    // Where it ended before it came to any line, nothing is known yet.
+    let reached = (!ended).then_some(if reached == 0 { unseen } else { reached });
+    Ok(LinesFound { lines, reached, damaged, last })
+}
+
+/// Who follows the log: how far it has seen that of each node.
+pub struct Follower {
+    query: LogQuery,
+    seen: BTreeMap<NodeId, Key>,
+    begin: Key,
+}
+
+impl Follower {
+    /// Goes on behind a line; from now on where none is named.
+    #[must_use]
+    pub fn new(query: LogQuery) -> Self {
+        let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(time::wall_ms())));
+        Self { query, seen: BTreeMap::new(), begin }
+    }
+
+    /// What came since.
+    pub async fn next(&mut self, search: &LogSearch) -> LogPage {
+        let nodes = self.query.node.map_or_else(|| search.log_nodes(), |one| vec![one]);
+        let asked = nodes.into_iter().map(|of| {
+            let after = self.seen.get(&of).copied().unwrap_or(self.begin);
+            search.lines_of(of, &self.query, Direction::Forward, Some(after))
+        });
+        let mut heard = future::join_all(asked).await;
+        for NodeLines { node, found, .. } in &mut heard {
+            let seen = self.seen.entry(*node).or_insert(self.begin);
+            let last = found.lines.iter().filter_map(|line| logline::head(&line.0)).map(|head| head.key).max();
+            *seen = last.unwrap_or(*seen).max(*seen);
+            if let (Some(reached), None) = (found.reached, last) {
+                *seen = (*seen).max(Key { stamp: Stamp(reached), node: NodeId(u64::MAX), n: u64::MAX });
+            }
+            // The clock was ahead and is right again: new lines come before those that were seen.
+            let now_ms = time::wall_ms();
+            let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
+            if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {
+                *seen = Key::at(end.stamp);
+            }
+            // Each node's own place is kept: none waits for another.
+            found.reached = None;
+        }
+        search.page_of(heard, Direction::Forward, usize::MAX)
+    }
+}

@@ -1,0 +1,361 @@
+//! Mail through the site's own relay: what is wrong, and bundles for the vendor where nothing else may leave the site. Mails wait
+//! on disk until the relay takes them. One machine writes for all: the first of those that are there.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lettre::message::header::{ContentTransferEncoding, ContentType};
+use lettre::message::{Attachment, Body, MultiPart, SinglePart};
+use ringfort_proto::control::difference::private;
+use ringfort_proto::diagnostics::alarm::Subject;
+use ringfort_proto::diagnostics::alarm::code::Code;
+
+use crate::alarms::Alarms;
+use crate::availability::Availability;
+use crate::bundle::{Bundle, Bundles};
+use crate::crashes;
+use crate::mail::ledger::Ledger;
+use crate::mail::outbox::Outbox;
+use crate::mail::relay::Relay;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::{Alarm, Key};
+use ringfort_proto::diagnostics::crash::Short;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::clock::WallClock;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::settings::mail::{MailOptions, one_line};
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+
+mod ledger;
+pub mod outbox;
+mod queue;
+pub(crate) mod relay;
+
+/// Bytes of a file in one mail: with base64 around it, below the 10 MB that most relays take.
+const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
+/// The same at least, whatever a relay says: the largest bundle has fewer than 1,000 parts.
+const MAIL_PART_BYTES_MIN: usize = 128 * 1024;
+/// Alarms younger than that are mailed by who begins to write for all: the machine before it may not have come to it.
+const MAIL_HANDOVER: Duration = Duration::from_secs(120);
+
+const TICK: Duration = Duration::from_secs(10);
+/// Between two looks for new crash reports: each reads all of them.
+const CRASHES_EVERY: Duration = Duration::from_secs(60);
+/// For each answer when the relay is asked for its size limit: a person waits.
+const SIZE_PATIENCE: Duration = Duration::from_secs(5);
+/// Bytes of a mail that are kept for its headers, also those that relays add.
+const HEADER_BYTES: usize = 16 * 1024;
+
+/// What this machine has written about.
+struct Written {
+    alarms: BTreeSet<Key>,
+    ledger: Ledger,
+    crashes_due: Instant,
+    week: u64,
+}
+
+/// Mails alarms, and sends bundles to the vendor.
+pub struct Mailer {
+    pub(crate) clock: Arc<WallClock>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) configuration: Arc<Configuration>,
+    pub(crate) control: Arc<Control>,
+    pub(crate) disk: Arc<DataDisk>,
+    pub(crate) stopping: Stopping,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) availability: Arc<Availability>,
+    pub(crate) alarms: Arc<Alarms>,
+    pub(crate) bundles: Arc<Bundles>,
+}
+
+impl Mailer {
+    pub fn new(
+        runtime: &Runtime,
+        outbox: Arc<Outbox>,
+        availability: Arc<Availability>,
+        alarms: Arc<Alarms>,
+        bundles: Arc<Bundles>,
+    ) -> Self {
+        Self {
+            clock: runtime.clock.clone(),
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+            outbox,
+            availability,
+            alarms,
+            bundles,
+        }
+    }
+
+    /// Sends a mail at once, for who wants to know whether that works.
+    ///
+    /// # Errors
+    /// What the relay says.
+    pub async fn test(&self) -> Result<(), NodeError> {
+        let settings = self.configuration.now();
+        let missing = || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
+        self.outbox
+            .test(settings.mail.as_ref().ok_or_else(missing)?, &self.cluster.who.name)
+            .await
+            .map(drop)
+            .map_err(NodeError::Unsuitable)
+    }
+
+    /// Mails a bundle: its findings as text, and the file in as many mails as it needs; or `only` the part with that number.
+    ///
+    /// # Errors
+    /// Where mail is not configured, there is no such part, or the disk does not take it.
+    pub(crate) async fn mail_bundle(&self, caller: &Caller, id: &str, only: Option<usize>) -> Result<(), NodeError> {
+        let (settings, bundle) = (self.configuration.now(), self.bundles.get(id)?);
+        let missing = "neither `support_url` nor `mail_server` with `support_mail` is set; nothing was sent";
+        let options = settings.mail.as_ref().and_then(|mail| mail.for_bundles(&settings.support));
+        let options = options.ok_or_else(|| NodeError::Unsuitable(missing.to_owned()))?;
+        if let Some(why) = self.outbox.paused_because() {
+            return Err(NodeError::Unsuitable(format!("mail is paused: {why}; nothing was sent")));
+        }
+        let limit = Relay::with(&options, SIZE_PATIENCE, |relay| Ok(relay.size_limit())).await.ok().flatten();
+        let part_bytes = {
+            // A part that is sent again has to fit between those that arrived.
+            let mut last = bundle.part_bytes.lock();
+            let bytes = only.and(*last).unwrap_or_else(|| part_bytes(limit, bundle.findings.len()));
+            *last.insert(bytes)
+        };
+        let count = bundle.bytes.len().div_ceil(part_bytes);
+        if only.is_some_and(|number| !(1..=count).contains(&number)) {
+            return Err(NodeError::Unsuitable(format!("its parts have the numbers 1 to {count}; nothing was sent")));
+        }
+        for number in only.map_or(1..=count, |number| number..=number) {
+            let (from, bundle) = (options.clone(), Arc::clone(&bundle));
+            let writing = move || mail_of(&from, &bundle, part_bytes, number).map_err(NodeError::Unsuitable);
+            self.outbox.queue(&options, worker::block("writing a mail", writing).await?).await?;
+        }
+        self.outbox.wake.notify_one();
+        let part = only.map(|number| format!(", part {number} of {count},")).unwrap_or_default();
+        self.bundles
+            .note_bundle(caller, format!("mails diagnostics bundle {id}{part} to {}", private(&options.to.join(", "))))
+            .await;
+        Ok(())
+    }
+
+    /// Mails what is wrong, and sends what waits, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (mut settings, directory) = (self.configuration.watch(), self.outbox.directory.clone());
+        if settings.wait_for(|settings| settings.mail.is_some()).await.is_err() {
+            return;
+        }
+        let ledger = worker::block("looking for mail", move || Ok(Ledger::read(&directory))).await.unwrap_or_default();
+        let mut written =
+            Written { alarms: BTreeSet::new(), ledger, crashes_due: time::mono(), week: week_of(time::wall_ms()) };
+        while !self.stopping.has_begun() {
+            let options = settings.borrow_and_update().mail.clone();
+            match &options {
+                Some(options) => {
+                    if !options.to.is_empty() {
+                        self.write_mails(options, &mut written).await;
+                    }
+                    self.outbox.send(options, self.clock.time_to_remove(), self.writes_mail()).await;
+                }
+                None => self.outbox.forget_troubles(),
+            }
+            tokio::select! {
+              () = self.stopping.begun() => {}
+              () = self.outbox.wake.notified() => {}
+              Ok(()) = settings.changed() => {}
+              () = tokio::time::sleep(TICK) => {}
+            }
+        }
+    }
+
+    async fn write_mails(&self, options: &MailOptions, written: &mut Written) {
+        let Written { alarms, ledger, crashes_due, week } = written;
+        let before = ledger.clone();
+        if let Err(error) = self.mail_alarms(options, alarms, ledger).await {
+            tracing::warn!(%error, "an alarm could not be mailed");
+        }
+        if time::mono() >= *crashes_due {
+            *crashes_due = time::mono() + CRASHES_EVERY;
+            if let Err(error) = self.mail_crashes(options, ledger).await {
+                tracing::warn!(%error, "a crash could not be mailed");
+            }
+        }
+        if *ledger != before {
+            self.keep_ledger(ledger.clone()).await;
+        }
+        let last_week = std::mem::replace(week, week_of(time::wall_ms()));
+        // A longer step is a jump of the clock, not a Monday.
+        if last_week + 1 == *week
+            && options.is_weekly
+            && let Err(error) = self.mail_week(options).await
+        {
+            tracing::warn!(%error, "the weekly mail could not be written");
+        }
+    }
+
+    /// The first machine that is up writes for all.
+    fn writes_mail(&self) -> bool {
+        self.cluster.reached().first() == Some(&self.cluster.who.node)
+    }
+
+    /// One mail for all that is new.
+    async fn mail_alarms(
+        &self,
+        options: &MailOptions,
+        told: &mut BTreeSet<Key>,
+        ledger: &mut Ledger,
+    ) -> Result<(), NodeError> {
+        let alarms = self.alarms.list();
+        told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
+        if !self.writes_mail() {
+            // Another one writes. What it may not have written yet when it dies stays new.
+            let old_ms = time::wall_ms().saturating_sub(time::millis(MAIL_HANDOVER));
+            told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
+            return Ok(());
+        }
+        // This machine's trouble with mail would arrive only when it is over.
+        let own = Key { code: Code::MailFailing, subject: Subject::Node(self.cluster.who.node) };
+        let new = alarms.into_iter().filter(|alarm| !told.contains(&alarm.key()) && alarm.key() != own);
+        let new = self.alarms.with_causes(new.collect()).await;
+        let Some(first) = new.first() else { return Ok(()) };
+        let about = first
+            .node
+            .and_then(|node| self.control.node_names().remove(&node))
+            .unwrap_or_else(|| "the cluster".to_owned());
+        let subject = format!("Ringfort: {about} {}", first.code.says());
+        if self.mail_within_limit(options, ledger, &subject, findings(&new)).await? {
+            told.extend(new.iter().map(Alarm::key));
+        }
+        Ok(())
+    }
+
+    /// One mail for each cause of this machine's own crashes. A machine that does not come back to write it is an alarm.
+    async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
+        let mut crashes = crashes::list(self.disk.dir()).await?.reports;
+        crashes.retain(|crash| crash.node == self.cluster.who.node);
+        for Short { id, name, at, reason, fingerprint, .. } in ledger.new_crashes(crashes, time::wall_ms()) {
+            let subject = format!("Ringfort: {name} has a new crash report");
+            let text = format!(
+                "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
+                id.as_str()
+            );
+            if ledger.crashes.contains(&fingerprint) || self.mail_within_limit(options, ledger, &subject, text).await? {
+                ledger.crashes.insert(fingerprint);
+                ledger.reports.insert(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether this hour had room for it.
+    async fn mail_within_limit(
+        &self,
+        options: &MailOptions,
+        ledger: &mut Ledger,
+        subject: &str,
+        text: String,
+    ) -> Result<bool, NodeError> {
+        let last = match ledger.left(time::wall_ms()) {
+            0 => return Ok(false),
+            1 => "\nThis is the last mail of this hour. `ringfort status` has all alarms.\n",
+            _ => "",
+        };
+        let mail = options.text(subject, text + last);
+        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await?;
+        ledger.count_one();
+        Ok(true)
+    }
+
+    async fn keep_ledger(&self, ledger: Ledger) {
+        let directory = self.outbox.directory.clone();
+        let doing = "noting what was mailed";
+        let writing = move || ledger.write(&directory).map_err(|source| NodeError::Io { doing, source });
+        if let Err(error) = worker::block(doing, writing).await {
+            tracing::warn!(%error, "a mail may come again after a restart");
+        }
+    }
+
+    /// Says how the machines are, also where all is well.
+    async fn mail_week(&self, options: &MailOptions) -> Result<(), NodeError> {
+        if !self.writes_mail() {
+            return Ok(());
+        }
+        let (alarms, names) = (self.alarms.with_causes(self.alarms.list()).await, self.control.node_names());
+        let there = self.cluster.reached().into_iter().filter_map(|node| names.get(&node).cloned()).collect::<Vec<_>>();
+        let subject = match alarms.len() {
+            0 => "Ringfort: all is well".to_owned(),
+            1 => "Ringfort: one alarm".to_owned(),
+            count => format!("Ringfort: {count} alarms"),
+        };
+        let text = format!(
+            "{}\n{}\nMachines that are up: {}.\nThis mail comes each Monday while mail works.\n",
+            findings(&alarms),
+            self.availability.view().await,
+            there.join(", ")
+        );
+        let mail = options.text(&subject, text);
+        self.outbox.queue(options, mail.map_err(NodeError::Unsuitable)?).await
+    }
+}
+
+/// Counts weeks that begin on Monday at 8:00 UTC.
+fn week_of(wall_ms: u64) -> u64 {
+    const FIRST_MONDAY_MS: u64 = (4 * 24 + 8) * 3_600_000;
+    wall_ms.saturating_sub(FIRST_MONDAY_MS) / (7 * 24 * 3_600_000)
+}
+
+fn findings(alarms: &[Alarm]) -> String {
+    if alarms.is_empty() {
+        return "No alarm is raised.\n".to_owned();
+    }
+    let one = |alarm: &Alarm| {
+        let since = time::rfc3339(alarm.since_ms);
+        format!("{}\nSince {since}.\nTo do: {}\n", alarm.cause, alarm.to_do)
+    };
+    alarms.iter().map(one).collect::<Vec<_>>().join("\n")
+}
+
+/// Bytes of a file that fit into one mail beside a text. Base64 makes a line of 78 bytes of 57. The servers behind the relay may
+/// take less than it does, so a high limit makes parts no larger.
+fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
+    let fitting = |limit: usize| (limit.saturating_sub(HEADER_BYTES) / 78 * 57).saturating_sub(text_bytes);
+    limit.map_or(MAIL_PART_BYTES, fitting).clamp(MAIL_PART_BYTES_MIN, MAIL_PART_BYTES)
+}
+
+/// The mail with part `number`, from 1.
+fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
+    let (mut file, count) = (bundle.name(), bundle.bytes.len().div_ceil(part_bytes));
+    let mut text = if number == 1 { bundle.findings.clone() } else { String::new() };
+    if count > 1 {
+        file += &format!(".part{number:03}of{count:03}");
+        text += &format!("This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");
+    }
+    let part = bundle.bytes.chunks(part_bytes).nth(number - 1).unwrap_or_default().to_vec();
+    let part =
+        Body::new_with_encoding(part, ContentTransferEncoding::Base64).map_err(|_bytes| "it cannot be encoded")?;
+    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
+    let parts = MultiPart::mixed()
+        .singlepart(SinglePart::plain(text))
+        .singlepart(Attachment::new(one_line(&file)).body(part, binary));
+    options.message(&format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id), parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::week_of;
+
+    #[test]
+    fn a_week_begins_on_monday_at_eight() {
+        // 2026-12-21 08:00:00 UTC, a Monday.
+        let monday_ms = 1_797_840_000_000;
+        assert_eq!(week_of(monday_ms - 1) + 1, week_of(monday_ms));
+        assert_eq!(week_of(monday_ms), week_of(monday_ms + 7 * 86_400_000 - 1));
+    }
+}

@@ -1,0 +1,49 @@
+//! Reads the configuration again, and records that in the timeline and the audit.
+
+use std::sync::Arc;
+
+use crate::timeline::Timeline;
+use ringfort_proto::control::Command;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, Reload, Reloaded};
+
+/// Reloads the configuration by order.
+pub struct Reloads {
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    timeline: Arc<Timeline>,
+}
+
+impl Reloads {
+    pub fn new(runtime: &Runtime, timeline: Arc<Timeline>) -> Self {
+        Self { configuration: runtime.configuration.clone(), control: runtime.control.clone(), timeline }
+    }
+
+    /// Has the configuration and the certificate read anew.
+    ///
+    /// # Errors
+    /// [`NodeError::BadConfig`] where it is not good: then everything is as before.
+    pub async fn reload(&self, caller: &Caller) -> Result<Reloaded, NodeError> {
+        let done = self.configuration.reload(Reload::All).await?;
+        self.audit_reload(caller, &done).await?;
+        Ok(done)
+    }
+
+    /// Notes a reload in the audit.
+    ///
+    /// # Errors
+    /// [`NodeError`]; the reload is done all the same.
+    pub async fn audit_reload(&self, caller: &Caller, done: &Reloaded) -> Result<(), NodeError> {
+        let mut changed = done.changes.clone();
+        changed.extend(done.certificate_changed.then(|| "the certificate shown".to_owned()));
+        let changed = if changed.is_empty() { "nothing".to_owned() } else { changed.join(", ") };
+        self.timeline.record_reload(&caller.name, &changed);
+        self.control
+            .order_in_words(caller, format!("reads the configuration anew: changes {changed}"), Command::Note)
+            .await?;
+        Ok(())
+    }
+}

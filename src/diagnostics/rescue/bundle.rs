@@ -1,0 +1,78 @@
+//! Builds a support bundle from the files of a machine that fails at every start. A bundle from a healthy peer has
+//! more, but a single machine has only this one.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::Rescue;
+use super::look::Overview;
+use crate::bundle::{Bundle, BundleOptions, pack_files};
+use crate::crashes::view::CrashQuery;
+use crate::logs::merged::LogQuery;
+use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+impl Rescue {
+    /// Makes one.
+    ///
+    /// # Errors
+    /// Where a secret would be in it, or names are to be hidden: only the control state has them all.
+    pub async fn make_bundle(&self, options: BundleOptions) -> Result<Arc<Bundle>, NodeError> {
+        if options.hide_names {
+            let reason = "a machine that does not serve cannot tell which names to hide; make the file on another machine, or \
+                          leave that out";
+            return Err(NodeError::Unsuitable(reason.to_owned()));
+        }
+        let seen = self.overview().await?;
+        let found = self.crashes(CrashQuery::default()).await?;
+        let mut crashes = Vec::new();
+        for view in found.crashes.iter().take(BUNDLE_CRASHES) {
+            crashes.extend(self.crash(view.crash.id.as_str()).await.ok());
+        }
+        let lines_max = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
+        let log = self.log_page(LogQuery { lines_max, ..LogQuery::default() }).await;
+        // A disk that does not answer is what the rest may explain.
+        let log = log
+            .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
+            .map_err(|error| error.to_string());
+        let more = found.crashes.len() > BUNDLE_CRASHES;
+        let documents = vec![
+            ("alarms", Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] }))),
+            (
+                "rescue",
+                Ok(json!({ "state": seen.state, "ends": seen.ends, "release": seen.release, "checks": seen.checks })),
+            ),
+            ("crashes", Ok(json!({ "crashes": crashes, "damaged": found.damaged, "more": more }))),
+            ("log", log),
+        ];
+        let (data, name, vendor) = (self.0.place.data.clone(), self.0.name.clone(), self.0.vendor_key.clone());
+        let packing =
+            move || pack_files(documents, &data, options, &name, vendor.as_ref()).map_err(NodeError::Unsuitable);
+        let bundle = Arc::new(worker::block("packing a bundle", packing).await?);
+        *self.0.bundle.lock() = Some(Arc::clone(&bundle));
+        Ok(bundle)
+    }
+
+    /// The last one.
+    ///
+    /// # Errors
+    /// Where it is another one, or none was made.
+    pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
+        let missing = || NodeError::NotFound { what: "bundle", name: id.to_owned() };
+        self.0.bundle.lock().clone().filter(|bundle| bundle.view.id == id).ok_or_else(missing)
+    }
+}
+
+/// What is wrong, as an alarm has it.
+fn problem(seen: &Overview) -> Value {
+    let reason = seen.last.as_ref().map_or("", |last| last.reason.as_str());
+    let steps = seen.steps.iter().map(|step| format!("{} {}", step.words, step.command).trim().to_owned());
+    json!({
+        "code": "rescue",
+        "cause": format!("{} fails at every start. {} {reason}", seen.name, seen.means),
+        "since": seen.since,
+        "to_do": steps.collect::<Vec<_>>().join(" "),
+    })
+}

@@ -1,0 +1,510 @@
+//! Samples the counters for the charts: every five seconds for fifteen minutes, every minute for a day and every hour
+//! for a month. Ring buffers of fixed size hold the differences. One task samples, so requests pay nothing. [`kept`]
+//! saves the longer series across restarts.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use ringfort_base::busy::Busy;
+use ringfort_base::limits::SAMPLE_EVERY;
+use ringfort_base::{tasks, time};
+use ringfort_cluster::handoff::Handoff;
+use ringfort_cluster::repair::Repair;
+use ringfort_proto::diagnostics::alarm::judge::Syncs;
+use ringfort_proto::diagnostics::dates;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry, bucket_floor_us};
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+
+/// Samples kept at that pace: fifteen minutes, about 35 KiB.
+const SAMPLES_FINE: usize = 180;
+/// How often one is kept for longer.
+const SAMPLE_COARSE_EVERY: Duration = Duration::from_secs(60);
+/// Samples kept at that pace: a day, about 280 KiB.
+const SAMPLES_COARSE: usize = 1440;
+/// Samples kept of an hour each: a month, about 140 KiB.
+const SAMPLES_HOURLY: usize = 720;
+/// How often these two are written to the disk, about 150 KiB: after a crash so much is missing in the charts.
+const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
+/// Samples over which the figures of "the last minute" reach.
+const SAMPLES_LAST_MINUTE: usize = 12;
+/// History that a forecast of the disk needs: with less, one preallocated segment would look like a trend.
+const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
+/// History that it looks at: a morning tells more about the evening than yesterday does.
+const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
+/// Between two looks at how busy tasks and threads are.
+const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
+
+/// A forecast that lies further ahead is none.
+const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// All counters at one instant.
+#[derive(Debug, Clone)]
+pub struct Counters {
+    /// By the wall clock, for people.
+    pub at_ms: u64,
+    /// Milliseconds since the node's start, which is what rates are made of.
+    pub mono_ms: u64,
+    pub operations: [Counts; OPERATION_COUNT],
+    pub records: u64,
+    pub syncs: u64,
+    /// Free bytes of the disk, where they could be seen.
+    pub disk_free: Option<u64>,
+}
+
+/// One operation between two instants.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OperationSample {
+    pub count: u32,
+    /// Those of class 5xx.
+    pub failed: u32,
+    /// Half of the answers came within.
+    pub p50_us: Option<u32>,
+    /// 99 of 100 answers came within.
+    pub p99_us: Option<u32>,
+}
+
+/// What happened between two instants. Stored, and sent to other nodes: see [`kept`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    pub at_ms: u64,
+    /// The same since the node's start.
+    pub mono_ms: u64,
+    /// How long it was; 0 for the first one.
+    pub span_ms: u64,
+    /// By operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
+    pub operations: [OperationSample; OPERATION_COUNT],
+    pub records: u64,
+    pub syncs: u64,
+    /// Free bytes of the disk at the end.
+    pub disk_free: Option<u64>,
+}
+
+impl Sample {
+    /// What happened from one instant to a later one.
+    #[must_use]
+    pub fn between(from: &Counters, to: &Counters) -> Self {
+        let pairs = from.operations.iter().zip(&to.operations);
+        let mut operations = [OperationSample::default(); OPERATION_COUNT];
+        for (sample, (from, to)) in operations.iter_mut().zip(pairs) {
+            *sample = OperationSample::between(from, to);
+        }
+        Self {
+            at_ms: to.at_ms,
+            mono_ms: to.mono_ms,
+            span_ms: to.mono_ms.saturating_sub(from.mono_ms),
+            operations,
+            records: to.records.saturating_sub(from.records),
+            syncs: to.syncs.saturating_sub(from.syncs),
+            disk_free: to.disk_free,
+        }
+    }
+
+    /// A count as a rate: so many a second.
+    #[must_use]
+    pub fn per_second(&self, count: u64) -> f64 {
+        if self.span_ms == 0 { 0.0 } else { count as f64 * 1000.0 / self.span_ms as f64 }
+    }
+
+    /// Several that follow each other, as one; none of none.
+    pub fn together<'s>(samples: impl IntoIterator<Item = &'s Self>) -> Option<Self> {
+        let mut samples = samples.into_iter();
+        let mut all = *samples.next()?;
+        for next in samples {
+            for (sum, more) in all.operations.iter_mut().zip(&next.operations) {
+                *sum = sum.and(more);
+            }
+            all.span_ms += next.span_ms;
+            all.records += next.records;
+            all.syncs += next.syncs;
+            (all.at_ms, all.mono_ms) = (next.at_ms, next.mono_ms);
+            all.disk_free = next.disk_free.or(all.disk_free);
+        }
+        Some(all)
+    }
+}
+
+impl OperationSample {
+    /// Both together: the median between theirs, by how many each has, and the worse of the slowest.
+    #[must_use]
+    pub fn and(&self, other: &Self) -> Self {
+        let (mine, theirs) = (u64::from(self.count), u64::from(other.count));
+        let between = |one: u32, other: u32| {
+            let sum = u64::from(one) * mine + u64::from(other) * theirs;
+            u32::try_from(sum / (mine + theirs).max(1)).unwrap_or(u32::MAX)
+        };
+        Self {
+            count: self.count.saturating_add(other.count),
+            failed: self.failed.saturating_add(other.failed),
+            p50_us: self
+                .p50_us
+                .zip(other.p50_us)
+                .map(|(one, other)| between(one, other))
+                .or(self.p50_us)
+                .or(other.p50_us),
+            p99_us: self.p99_us.max(other.p99_us),
+        }
+    }
+
+    fn between(from: &Counts, to: &Counts) -> Self {
+        let mut latency = [0; LATENCY_BUCKETS];
+        for (bucket, (from, to)) in latency.iter_mut().zip(from.latency.iter().zip(&to.latency)) {
+            *bucket = to.saturating_sub(*from);
+        }
+        let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
+        let failed = |counts: &Counts| counts.classes.last().copied().unwrap_or(0);
+        let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+        Self {
+            count: narrow(all(to).saturating_sub(all(from))),
+            failed: narrow(failed(to).saturating_sub(failed(from))),
+            p50_us: quantile_us(&latency, 50).map(narrow),
+            p99_us: quantile_us(&latency, 99).map(narrow),
+        }
+    }
+}
+
+/// The latency within which so many of 100 lie, read between the ends of its bucket.
+pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
+    let all: u64 = latency.iter().sum();
+    let rank = (all * percent).div_ceil(100);
+    let mut below = 0;
+    for (bucket, count) in latency.iter().enumerate() {
+        if *count > 0 && below + count >= rank {
+            let (floor, ceiling) = (bucket_floor_us(bucket), bucket_floor_us(bucket + 1));
+            return Some(floor + (ceiling - floor) * (rank - below) / count);
+        }
+        below += count;
+    }
+    None
+}
+
+/// The rings.
+pub struct Series {
+    fine: VecDeque<Sample>,
+    coarse: VecDeque<Sample>,
+    hourly: VecDeque<Sample>,
+    /// What the steady clock of the node's lives before counts for, in milliseconds.
+    lived_ms: u64,
+    /// Counters of the last minute, oldest first.
+    lately: VecDeque<Counters>,
+    /// Where the next coarse sample begins.
+    coarse_from: Option<Counters>,
+}
+
+impl Default for Series {
+    /// Empty, with all the memory that it will ever have.
+    fn default() -> Self {
+        Self {
+            fine: VecDeque::with_capacity(SAMPLES_FINE),
+            coarse: VecDeque::with_capacity(SAMPLES_COARSE),
+            hourly: VecDeque::with_capacity(SAMPLES_HOURLY),
+            lived_ms: 0,
+            lately: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
+            coarse_from: None,
+        }
+    }
+}
+
+impl Series {
+    /// Notes what happened since the last time.
+    pub fn add(&mut self, mut now: Counters) {
+        now.mono_ms += self.lived_ms;
+        if let Some(last) = self.lately.back() {
+            push(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
+        }
+        let coarse_from = self.coarse_from.get_or_insert_with(|| now.clone());
+        if now.mono_ms.saturating_sub(coarse_from.mono_ms) >= time::millis(SAMPLE_COARSE_EVERY) {
+            let minute = Sample::between(coarse_from, &now);
+            *coarse_from = now.clone();
+            self.add_minute(minute);
+        }
+        push(&mut self.lately, SAMPLES_LAST_MINUTE + 1, now);
+    }
+
+    /// With the first minute of an hour the one before it is whole.
+    fn add_minute(&mut self, minute: Sample) {
+        if self.coarse.back().is_some_and(|last| hour(last) != hour(&minute))
+            && let Some(whole) = self.last_hour()
+        {
+            push(&mut self.hourly, SAMPLES_HOURLY, whole);
+        }
+        push(&mut self.coarse, SAMPLES_COARSE, minute);
+    }
+
+    /// The minutes of the newest hour, as one.
+    fn last_hour(&self) -> Option<Sample> {
+        let last = hour(self.coarse.back()?);
+        // Minutes of this hour from before a jump of the clock are in `hourly` already.
+        let begin = self.coarse.iter().rposition(|sample| hour(sample) != last).map_or(0, |at| at + 1);
+        Sample::together(self.coarse.iter().skip(begin))
+    }
+
+    /// What a range shows, oldest first.
+    fn samples(&self, range: Range) -> Vec<Sample> {
+        let newest = |ring: &VecDeque<Sample>, count: usize| {
+            ring.iter().skip(ring.len().saturating_sub(count)).copied().collect::<Vec<_>>()
+        };
+        let mut samples = match range {
+            Range::Fine => newest(&self.fine, SAMPLES_FINE),
+            Range::Hour => newest(&self.coarse, 60),
+            Range::Day => newest(&self.coarse, SAMPLES_COARSE),
+            Range::Week => [newest(&self.hourly, 7 * 24), Vec::from_iter(self.last_hour())].concat(),
+            Range::Month => [newest(&self.hourly, SAMPLES_HOURLY), Vec::from_iter(self.last_hour())].concat(),
+        };
+        let now_ms = self.lately.back().map_or(u64::MAX, |now| now.at_ms);
+        samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));
+        samples
+    }
+
+    /// What the last minute was like; the beginning of the node where that is less long ago.
+    #[must_use]
+    pub fn last_minute(&self) -> Option<Sample> {
+        Some(Sample::between(self.lately.front()?, self.lately.back()?))
+    }
+
+    /// When the disk is down to its reserve at the present rate.
+    #[must_use]
+    pub fn forecast(&self, reserve: u64) -> Forecast {
+        forecast(&self.coarse, reserve)
+    }
+}
+
+/// Which hour it ended in, by the wall clock.
+fn hour(sample: &Sample) -> u64 {
+    sample.at_ms / 3_600_000
+}
+
+fn push<T>(ring: &mut VecDeque<T>, max: usize, item: T) {
+    if ring.len() >= max {
+        ring.pop_front();
+    }
+    ring.push_back(item);
+}
+
+/// When the disk is down to its reserve, if it goes on like this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forecast {
+    TooEarly {
+        /// Seconds of history there are.
+        have_s: u64,
+        /// Seconds of history needed.
+        need_s: u64,
+    },
+    /// Free space does not shrink so that it would matter.
+    Steady {
+        /// Seconds of history looked at.
+        over_s: u64,
+    },
+    /// In so many seconds.
+    In {
+        seconds: u64,
+        /// Bytes used up a day.
+        bytes_per_day: u64,
+        /// Seconds of history looked at.
+        over_s: u64,
+    },
+    Reached,
+}
+
+/// The line of least squares through free space, prolonged to the reserve.
+fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
+    let window_ms = time::millis(FORECAST_WINDOW);
+    let last_ms = samples.back().map_or(0, |last| last.mono_ms);
+    let lately = samples.iter().filter(|sample| last_ms - sample.mono_ms <= window_ms);
+    let points: Vec<(f64, f64)> =
+        lately.filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64))).collect();
+    let need_s = FORECAST_HISTORY_MIN.as_secs();
+    let span_s = points.last().zip(points.first()).map_or(0.0, |(last, first)| last.0 - first.0);
+    let have_s = whole(span_s);
+    let free = samples.back().and_then(|last| last.disk_free);
+    if free.is_some_and(|free| free <= reserve) {
+        return Forecast::Reached;
+    }
+    let (Some(free), true) = (free, have_s >= need_s) else { return Forecast::TooEarly { have_s, need_s } };
+    let per_second = -slope(&points);
+    let seconds = (free.saturating_sub(reserve)) as f64 / per_second;
+    if per_second <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
+        return Forecast::Steady { over_s: have_s };
+    }
+    Forecast::In { seconds: whole(seconds), bytes_per_day: whole(per_second * 86_400.0), over_s: have_s }
+}
+
+fn slope(points: &[(f64, f64)]) -> f64 {
+    let n = points.len() as f64;
+    let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / n;
+    let (x, y) = (mean(|point| point.0), mean(|point| point.1));
+    let covariance: f64 = points.iter().map(|point| (point.0 - x) * (point.1 - y)).sum();
+    let variance: f64 = points.iter().map(|point| (point.0 - x).powi(2)).sum();
+    covariance / variance
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and NaN becomes 0")]
+fn whole(number: f64) -> u64 {
+    number as u64
+}
+
+/// How far back a view reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Range {
+    /// Fifteen minutes by five seconds.
+    Fine,
+    Hour,
+    Day,
+    Week,
+    Month,
+}
+
+impl Range {
+    /// All of them, the shortest first.
+    pub const ALL: [Self; 5] = [Self::Fine, Self::Hour, Self::Day, Self::Week, Self::Month];
+
+    /// As in addresses.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Fine => "15m",
+            Self::Hour => "1h",
+            Self::Day => "24h",
+            Self::Week => "7d",
+            Self::Month => "30d",
+        }
+    }
+
+    /// How long it is.
+    #[must_use]
+    pub fn span(self) -> Duration {
+        let hours = match self {
+            Self::Fine => return Duration::from_secs(15 * 60),
+            Self::Hour => 1,
+            Self::Day => 24,
+            Self::Week => 7 * 24,
+            Self::Month => 30 * 24,
+        };
+        Duration::from_secs(hours * 3600)
+    }
+}
+
+/// What happened lately, as it was when it was asked for.
+#[derive(Debug, Clone)]
+pub struct History {
+    /// Oldest first.
+    pub samples: Vec<Sample>,
+    /// How far back they could reach.
+    pub range: Range,
+    /// The last minute in one; `None` before the first look.
+    pub last_minute: Option<Sample>,
+    pub forecast: Forecast,
+}
+
+/// Samples this node's counters for the charts and for its load report.
+pub struct Sampler {
+    cluster: Arc<Cluster>,
+    disk: Arc<DataDisk>,
+    stopping: Stopping,
+    store: Arc<DiskStore>,
+    telemetry: Arc<Telemetry>,
+    handoff: Arc<Handoff>,
+    repair: Arc<Repair>,
+    series: Mutex<Series>,
+    beat: watch::Sender<u64>,
+    busy: Mutex<Busy>,
+    syncs: Mutex<Syncs>,
+}
+
+impl Sampler {
+    pub fn new(runtime: &Runtime, handoff: Arc<Handoff>, repair: Arc<Repair>) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            disk: runtime.disk.clone(),
+            stopping: runtime.stopping.clone(),
+            store: runtime.store.clone(),
+            telemetry: runtime.telemetry.clone(),
+            handoff,
+            repair,
+            series: Mutex::default(),
+            beat: watch::Sender::default(),
+            busy: Mutex::default(),
+            syncs: Mutex::default(),
+        }
+    }
+
+    /// What happened lately.
+    #[must_use]
+    pub fn history(&self, range: Range) -> History {
+        let series = self.series.lock();
+        History {
+            samples: series.samples(range),
+            range,
+            last_minute: series.last_minute(),
+            forecast: series.forecast(self.disk.reserve()),
+        }
+    }
+
+    /// Changes with every sample: the beat of live views.
+    #[must_use]
+    pub fn beat(&self) -> watch::Receiver<u64> {
+        self.beat.subscribe()
+    }
+
+    /// Takes samples as long as the process runs.
+    pub async fn run(self: Arc<Self>) {
+        let mut every = tokio::time::interval(SAMPLE_EVERY);
+        every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut sampled, mut saved, mut stops): (Option<Instant>, _, _) = (None, time::mono(), false);
+        let mut saving: Option<JoinHandle<()>> = None;
+        self.restore_history().await;
+        loop {
+            let ends = tokio::select! {
+                _at = every.tick() => false,
+                () = self.stopping.begun(), if !stops => true,
+            };
+            // A disk that hangs must not stop the figures, which show that it does.
+            if saved.elapsed() >= HISTORY_SAVED_EVERY && saving.as_ref().is_none_or(JoinHandle::is_finished) {
+                let this = self.clone();
+                (saved, saving) = (
+                    time::mono(),
+                    Some(worker::spawn("keeping the history", async move { this.save_history().await })),
+                );
+            }
+            if ends {
+                stops = true;
+                self.save_history().await;
+            }
+            if sampled.is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY) {
+                sampled = Some(time::mono());
+                tasks::sample();
+            }
+            let now = self.counters();
+            self.series.lock().add(now);
+            self.note_figures();
+            self.beat.send_modify(|beat| *beat += 1);
+        }
+    }
+
+    fn counters(&self) -> Counters {
+        let stats = self.store.journal().stats();
+        Counters {
+            at_ms: time::wall_ms(),
+            mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started)),
+            operations: self.telemetry.counts(),
+            records: stats.records.load(Ordering::Relaxed),
+            syncs: stats.groups.load(Ordering::Relaxed),
+            disk_free: self.disk.space().map(|space| space.free),
+        }
+    }
+}
+
+pub mod kept;
+mod load;
+#[cfg(test)]
+mod tests;

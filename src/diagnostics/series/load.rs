@@ -1,0 +1,52 @@
+//! Builds the load report that a node sends to its peers: disk, load, incoming transfers and digests. It is built with
+//! each sample of the history, so it changes no more often than the displays do.
+
+use std::sync::atomic::Ordering;
+
+use crate::series::{Range, Sampler};
+use ringfort_base::limits::SAMPLE_EVERY;
+use ringfort_base::time;
+use ringfort_cluster::handoff::Progress;
+use ringfort_proto::cluster::member::message::{DiskNews, HandoffNews};
+use ringfort_runtime::cluster::status::LoadReport;
+
+impl Sampler {
+    pub(crate) fn note_figures(&self) {
+        let requests_per_s = self.requests_per_s();
+        let space = self.disk.space();
+        let disk = DiskNews {
+            free: space.map_or(0, |space| space.free),
+            total: space.map_or(0, |space| space.total),
+            stored: self.repair.surveyed_bytes().unwrap_or_else(|| self.store.index_bytes()),
+        };
+        let Progress { bytes, eta, .. } = self.handoff.progress();
+        let eta_s = eta.map(|eta| eta.as_secs());
+        let digests = Some(self.repair.digests_now());
+        let came = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
+        let handoff = HandoffNews { bytes, bytes_per_s: came / SAMPLE_EVERY.as_secs().max(1), eta_s };
+        let load = self.busy.lock().look();
+        self.cluster.publish_load(LoadReport {
+            load,
+            requests_per_s,
+            disk,
+            handoff,
+            digests,
+            wall_ms: time::wall_ms(),
+        });
+        let took = &self.store.journal().stats().took;
+        let syncs = std::array::from_fn(|bucket| took.get(bucket).map_or(0, |count| count.load(Ordering::Relaxed)));
+        self.syncs.lock().look(syncs);
+    }
+
+    fn requests_per_s(&self) -> u32 {
+        let Some(minute) = self.history(Range::Fine).last_minute else { return 0 };
+        let all: u64 = minute.operations.iter().map(|operation| u64::from(operation.count)).sum();
+        let per_s = (all * 1000).checked_div(minute.span_ms).unwrap_or(0);
+        u32::try_from(per_s).unwrap_or(u32::MAX)
+    }
+
+    /// The time of the slowest percent of the last minute's syncs, if that is too long.
+    pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
+        self.syncs.lock().too_slow_ms()
+    }
+}

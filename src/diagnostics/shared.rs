@@ -1,0 +1,181 @@
+//! What is shared, with what this node holds of it now: `proto::diagnostics::shared`'s table beside live figures.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::alarms::Alarms;
+use crate::timeline::Timeline;
+use ringfort_cluster::repair::Repair;
+use ringfort_proto::cluster::member::view::Link;
+use ringfort_proto::diagnostics::alarm::Finding;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::shared;
+use ringfort_proto::diagnostics::shared::{Held, Id, Kind, PIECES};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::settings::Configuration;
+use ringfort_store::partition::open::DiskStore;
+
+/// All of it, as this node knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SharedView {
+    /// The node that says this.
+    pub node: u64,
+    pub kinds: Vec<KindView>,
+    pub pieces: Vec<PieceView>,
+}
+
+/// A kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct KindView {
+    pub kind: Kind,
+    pub meaning: &'static str,
+    pub cost: &'static str,
+    /// How many pieces are of it.
+    pub pieces: usize,
+    /// How it is with it now.
+    pub now: String,
+}
+
+/// A piece.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PieceView {
+    pub name: &'static str,
+    pub kind: Kind,
+    pub what: &'static str,
+    /// Why it is of this kind.
+    pub why: &'static str,
+    pub stops: &'static str,
+    /// What goes on without it.
+    pub goes_on: &'static str,
+    /// Entries now, where they are counted.
+    pub entries: Option<u64>,
+    /// Bytes now on this node, where they are known.
+    pub bytes: Option<u64>,
+}
+
+/// Lists the state that this node shares with the others.
+pub struct SharedState {
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    store: Arc<DiskStore>,
+    repair: Arc<Repair>,
+    timeline: Arc<Timeline>,
+    alarms: Arc<Alarms>,
+}
+
+impl SharedState {
+    pub fn new(runtime: &Runtime, repair: Arc<Repair>, timeline: Arc<Timeline>, alarms: Arc<Alarms>) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            store: runtime.store.clone(),
+            repair,
+            timeline,
+            alarms,
+        }
+    }
+
+    /// Every piece of shared state.
+    #[must_use]
+    pub fn view(&self) -> SharedView {
+        let state = self.control.state();
+        let control: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
+        let piece = |piece: &shared::Piece| {
+            let (entries, bytes) = match control.get(&piece.id) {
+                Some(held) => (Some(held.entries), Some(held.bytes)),
+                None => self.held_here(piece.id),
+            };
+            let shared::Piece { name, kind, what, why, stops, goes_on, .. } = *piece;
+            PieceView { name, kind, what, why, stops, goes_on, entries, bytes }
+        };
+        let kind = |kind: Kind| KindView {
+            kind,
+            meaning: kind.meaning(),
+            cost: kind.cost(),
+            pieces: PIECES.iter().filter(|piece| piece.kind == kind).count(),
+            now: self.how_it_is_with(kind),
+        };
+        SharedView {
+            node: self.cluster.who.node.0,
+            kinds: Kind::ALL.map(kind).into(),
+            pieces: PIECES.iter().map(piece).collect(),
+        }
+    }
+
+    /// Entries and bytes of what is not control state.
+    fn held_here(&self, id: Id) -> (Option<u64>, Option<u64>) {
+        let entries = |count: usize| (Some(count as u64), None);
+        match id {
+            Id::Values => (None, Some(self.store.index_bytes())),
+            Id::Liveness => entries(self.cluster.sight().len()),
+            Id::News => entries(self.cluster.sight().values().filter(|seen| seen.news.is_some()).count()),
+            Id::Hints => {
+                let hints = &self.cluster.hints;
+                entries(hints.nodes().into_iter().map(|node| hints.waiting(node).0).sum())
+            }
+            Id::Marks => entries(self.cluster.marks.read(|marks| marks.synced.len())),
+            Id::Reaches => entries(self.cluster.memory.read(|known| known.others.len())),
+            Id::Surveys => entries(self.repair.surveyed()),
+            Id::Events => entries(self.timeline.events_after(None).events.len()),
+            Id::Configuration => entries(self.configuration.now().config.len()),
+            Id::Identity
+            | Id::Buckets
+            | Id::Tokens
+            | Id::Users
+            | Id::Sessions
+            | Id::Members
+            | Id::Layout
+            | Id::Plan
+            | Id::Settings
+            | Id::Invites
+            | Id::Audit
+            | Id::Tasks
+            | Id::Documents
+            | Id::Certificates
+            | Id::History
+            | Id::Door => (None, None),
+        }
+    }
+
+    /// How it is with one kind, in words.
+    fn how_it_is_with(&self, kind: Kind) -> String {
+        match kind {
+            Kind::Consensus => self.consensus_now(),
+            Kind::Quorum => {
+                let of_data = |found: &Finding| found.key.code == Code::NoQuorum;
+                let lacks = self.alarms.findings_of_the_cluster().into_iter().find(of_data);
+                let all = "every partition has enough owners for reads and writes".to_owned();
+                lacks.map_or(all, |found| format!("{} {}", found.cause, found.to_do))
+            }
+            Kind::Gossip => {
+                let sight = self.cluster.sight();
+                let good = sight.values().filter(|seen| seen.link == Link::Good).count();
+                match sight.len() {
+                    0 => "there is no other node to talk to".to_owned(),
+                    others => format!("{good} of {others} other nodes are reached from here"),
+                }
+            }
+            Kind::Local => format!("as of node {}", self.cluster.who.node),
+        }
+    }
+
+    fn consensus_now(&self) -> String {
+        let status = self.control.group.status();
+        let voters: Vec<String> = self.control.group.voters().iter().map(ToString::to_string).collect();
+        let leads = match status.leader {
+            Some(leader) => format!("node {leader} orders changes in term {}", status.term),
+            None => "nobody orders changes now".to_owned(),
+        };
+        let contact = match status.contact_ms {
+            Some(ms) => format!("contact {ms} ms ago"),
+            None => "no contact since the start".to_owned(),
+        };
+        format!("{leads}; voters {}; {contact}; {} changes so far", voters.join(", "), status.next)
+    }
+}

@@ -1,0 +1,354 @@
+//! The cluster in SNMP, through the `snmpd` that the machine has already: a subagent of it (AgentX, RFC 2741), so that access,
+//! encryption and the receivers of traps stay as the customer set them up. What is where is in `installer/RINGFORT-MIB.txt`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agentx::encodings::{ID, OctetString, SearchRange, Value, VarBind, VarBindList};
+use agentx::pdu::{Get, GetBulk, GetNext, Header, Notify, Open, Register, ResError, Response, Type};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
+
+use crate::alarms::Alarms;
+use crate::status::StatusReporter;
+use ringfort_cluster::members::Membership;
+use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
+use ringfort_proto::diagnostics::alarm::{Alarm, Finding, Key, Subject};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Telemetry;
+
+/// In the part that net-snmp keeps free for everybody (`netSnmpPlaypen`), with the port of the product.
+const ROOT: [u32; 11] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 1];
+const TRAP: [u32; 12] = [1, 3, 6, 1, 4, 1, 8072, 9999, 9999, 7480, 0, 1];
+const TRAP_OID: [u32; 11] = [1, 3, 6, 1, 6, 3, 1, 1, 4, 1, 0];
+const HEAD_BYTES: usize = 20;
+/// A request of a manager has a few names.
+const MESSAGE_BYTES_MAX: usize = 64 * 1024;
+/// Letters of a text, as a DisplayString has them.
+const TEXT_BYTES_MAX: usize = 255;
+const TICK: Duration = Duration::from_secs(2);
+const RETRY: Duration = Duration::from_secs(5);
+/// The names of the figures, for a manager.
+pub const MIB: &str = include_str!("../../installer/RINGFORT-MIB.txt");
+
+type Name = Vec<u32>;
+type Tree = BTreeMap<Name, Value>;
+
+fn id(name: &[u32]) -> io::Result<ID> {
+    let text = name.iter().map(ToString::to_string).collect::<Vec<_>>().join(".");
+    text.parse().map_err(|_wrong| io::ErrorKind::InvalidData.into())
+}
+
+fn name_of(id: &ID) -> Name {
+    id.to_string().split('.').filter_map(|number| number.parse().ok()).collect()
+}
+
+fn text(text: &str) -> Value {
+    let mut end = text.len().min(TEXT_BYTES_MAX);
+    while !text.is_char_boundary(end) {
+        end -= 1;
+    }
+    Value::OctetString(OctetString(text.get(..end).unwrap_or_default().to_owned()))
+}
+
+fn gauge(number: u64) -> Value {
+    Value::Gauge32(u32::try_from(number).unwrap_or(u32::MAX))
+}
+
+/// What a manager asked for, by the names in its ranges.
+fn answer(tree: &Tree, ty: &Type, ranges: &[SearchRange]) -> Vec<VarBind> {
+    let one = |range: &SearchRange| {
+        let (start, end) = (name_of(&range.start), name_of(&range.end));
+        if *ty == Type::Get {
+            let data = tree.get(&start).cloned().unwrap_or(Value::NoSuchInstance);
+            return VarBind { name: range.start.clone(), data };
+        }
+        next(tree, &start, range.start.include == 1, &end)
+            .unwrap_or(VarBind { name: range.start.clone(), data: Value::EndOfMibView })
+    };
+    ranges.iter().map(one).collect()
+}
+
+fn next(tree: &Tree, start: &Name, also_itself: bool, end: &Name) -> Option<VarBind> {
+    let mut behind = tree.range(start.clone()..).filter(|(name, _)| also_itself || *name != start);
+    let (name, data) = behind.next().filter(|(name, _)| end.is_empty() || *name < end)?;
+    Some(VarBind { name: id(name).ok()?, data: data.clone() })
+}
+
+/// Each name that is repeated goes on from where it was.
+fn answer_bulk(tree: &Tree, bulk: &GetBulk) -> Vec<VarBind> {
+    let (once, repeated) = bulk.sr.0.split_at(usize::from(bulk.non_repeaters).min(bulk.sr.0.len()));
+    let mut answers = answer(tree, &Type::GetNext, once);
+    let mut ranges = repeated.to_vec();
+    for _repetition in 0..bulk.max_repetitions {
+        let found = answer(tree, &Type::GetNext, &ranges);
+        if found.iter().all(|found| found.data == Value::EndOfMibView) {
+            answers.extend(found);
+            break;
+        }
+        for (range, found) in ranges.iter_mut().zip(&found) {
+            range.start = found.name.clone();
+            range.start.include = 0;
+        }
+        answers.extend(found);
+    }
+    answers
+}
+
+/// Why `snmpd` is not reached. The agent reads the alarms, so they read this and not the agent.
+#[derive(Default)]
+pub struct SnmpFailure(Mutex<Option<String>>);
+
+impl SnmpFailure {
+    fn finding(&self, me: Subject) -> Option<Finding> {
+        let cause = format!("It does not reach snmpd at {}.", self.0.lock().as_ref()?);
+        Some(Finding::new(
+            Code::SnmpFailing,
+            me,
+            cause,
+            "Correct snmpd, or remove the setting `snmp_master`. Until then, no trap is sent.",
+        ))
+    }
+}
+
+impl Subsystem for SnmpFailure {
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.finding(me).into_iter().collect()
+    }
+}
+
+/// Answers the machine's `snmpd`.
+pub struct SnmpAgent {
+    configuration: Arc<Configuration>,
+    stopping: Stopping,
+    telemetry: Arc<Telemetry>,
+    snmp_failure: Arc<SnmpFailure>,
+    membership: Arc<Membership>,
+    alarms: Arc<Alarms>,
+    status: Arc<StatusReporter>,
+}
+
+impl SnmpAgent {
+    pub fn new(
+        runtime: &Runtime,
+        snmp_failure: Arc<SnmpFailure>,
+        membership: Arc<Membership>,
+        alarms: Arc<Alarms>,
+        status: Arc<StatusReporter>,
+    ) -> Self {
+        Self {
+            configuration: runtime.configuration.clone(),
+            stopping: runtime.stopping.clone(),
+            telemetry: runtime.telemetry.clone(),
+            snmp_failure,
+            membership,
+            alarms,
+            status,
+        }
+    }
+
+    /// Answers the machine's `snmpd`, and tells it of alarms, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        // Empty, so that the alarms of the start are traps too.
+        let (mut settings, mut told) = (self.configuration.watch(), BTreeSet::new());
+        while !self.stopping.has_begun() {
+            let master = settings.borrow_and_update().snmp.clone();
+            *self.snmp_failure.0.lock() = None;
+            let talk = async {
+                let Some(master) = &master else { return std::future::pending().await };
+                loop {
+                    let why = self.talk_snmp(master, &mut told).await.err().map(|error| explained(master, &error));
+                    if std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone()) != why {
+                        tracing::warn!(why, "snmpd is not reached");
+                    }
+                    tokio::time::sleep(RETRY).await;
+                }
+            };
+            tokio::select! {
+              () = talk => {}
+              _other = async { settings.wait_for(|settings| settings.snmp != master).await.is_ok() } => {}
+              () = self.stopping.begun() => {}
+            }
+        }
+    }
+
+    async fn talk_snmp(&self, master: &Path, told: &mut BTreeSet<Key>) -> io::Result<()> {
+        let (mut stream, session) = open(master).await?;
+        let mut register = Register::new(id(&ROOT)?);
+        register.header.session_id = session;
+        stream.write_all(&register.to_bytes()?).await?;
+        let registered = Response::from_bytes(&read(&mut stream).await?)?;
+        if registered.res_error != ResError::NoAgentXError {
+            return Err(io::Error::other(format!("it refuses: {:?}", registered.res_error)));
+        }
+        *self.snmp_failure.0.lock() = None;
+        tracing::info!("snmpd has the figures of this cluster");
+        let mut tick = tokio::time::interval(TICK);
+        let (reader, mut writer) = stream.into_split();
+        // Goes on over many looks at the alarms: half a message must not be lost.
+        let mut reading = Box::pin(read_on(reader));
+        loop {
+            tokio::select! {
+                message = &mut reading => {
+                    let (reader, message) = message?;
+                    if let Some(answer) = self.answer_snmp(&message)? {
+                        writer.write_all(&answer).await?;
+                    }
+                    reading = Box::pin(read_on(reader));
+                }
+                _at = tick.tick() => {
+                    let alarms = self.alarms.list();
+                    for (row, alarm) in (1..).zip(&alarms).filter(|(_, alarm)| !told.contains(&alarm.key())) {
+                        writer.write_all(&trap(alarm, row, session)?).await?;
+                    }
+                    *told = alarms.iter().map(Alarm::key).collect();
+                }
+            }
+        }
+    }
+
+    /// None for what needs no answer.
+    fn answer_snmp(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let header = Header::from_bytes(message)?;
+        let mut response = Response::from_header(&header);
+        #[expect(clippy::wildcard_enum_match_arm, reason = "to everything else the answer is that it went well")]
+        match header.ty {
+            Type::Get => {
+                response.vb = Some(VarBindList(answer(&self.snmp_tree(), &header.ty, &Get::from_bytes(message)?.sr.0)))
+            }
+            Type::GetNext => {
+                response.vb =
+                    Some(VarBindList(answer(&self.snmp_tree(), &header.ty, &GetNext::from_bytes(message)?.sr.0)));
+            }
+            Type::GetBulk => {
+                response.vb = Some(VarBindList(answer_bulk(&self.snmp_tree(), &GetBulk::from_bytes(message)?)))
+            }
+            // Nothing here can be set.
+            Type::TestSet => (response.res_error, response.res_index) = (ResError::RequestDenied, 1),
+            Type::Response | Type::CleanupSet => return Ok(None),
+            Type::Close => return Err(io::Error::other("it closed the session")),
+            _ => {}
+        }
+        response.to_bytes().map(Some)
+    }
+
+    /// Everything that there is to ask, by its name.
+    fn snmp_tree(&self) -> Tree {
+        let status = self.status.view();
+        let mut tree = Tree::new();
+        let mut put = |behind: &[u32], value| drop(tree.insert([&ROOT[..], behind].concat(), value));
+        put(&[1, 0], text(&status.name));
+        put(&[2, 0], text(status.release));
+        put(&[3, 0], gauge(status.survives.machines as u64));
+        put(&[4, 0], gauge(status.alarms.len() as u64));
+        put(&[5, 0], Value::Counter64(self.telemetry.total()));
+        put(&[6, 0], gauge(status.disk.free >> 20));
+        put(&[7, 0], gauge(status.disk.total >> 20));
+        for member in self.membership.list() {
+            let row = u32::try_from(member.id.0).unwrap_or(u32::MAX);
+            put(&[8, 1, 2, row], text(&member.name));
+            put(&[8, 1, 3, row], text(member.state));
+            put(&[8, 1, 4, row], text(&member.reason));
+        }
+        for (row, alarm) in (1..).zip(&status.alarms) {
+            put(&[9, 1, 2, row], text(alarm.code.name()));
+            put(&[9, 1, 3, row], Value::Integer(if alarm.severity == Severity::Critical { 1 } else { 2 }));
+            put(&[9, 1, 4, row], text(&alarm.text));
+            put(&[9, 1, 5, row], text(&alarm.to_do));
+        }
+        tree
+    }
+}
+
+async fn open(master: &Path) -> io::Result<(UnixStream, u32)> {
+    let mut stream = UnixStream::connect(master).await?;
+    stream.write_all(&Open::new(id(&ROOT)?, "ringfort").to_bytes()?).await?;
+    let session = Response::from_bytes(&read(&mut stream).await?)?.header.session_id;
+    Ok((stream, session))
+}
+
+pub(crate) async fn try_master(master: &Path) -> Result<String, String> {
+    open(master).await.map(|_| "snmpd answers".to_owned()).map_err(|error| explained(master, &error))
+}
+
+fn explained(master: &Path, error: &io::Error) -> String {
+    let advice = [
+        (
+            io::ErrorKind::PermissionDenied,
+            "; set `agentXPerms` in snmpd.conf, and give the socket's directory the mode 0755",
+        ),
+        (io::ErrorKind::NotFound, "; snmpd.conf needs `master agentx`, and snmpd must run"),
+        (io::ErrorKind::ConnectionRefused, "; start snmpd"),
+    ];
+    let advice = advice.into_iter().find(|(kind, _)| *kind == error.kind()).map_or("", |(_, advice)| advice);
+    format!("{}: {error}{advice}", master.display())
+}
+
+/// `row` is the alarm's row in the table of alarms.
+fn trap(alarm: &Alarm, row: u32, session: u32) -> io::Result<Vec<u8>> {
+    let column = |column: u32, value| {
+        Ok::<_, io::Error>(VarBind { name: id(&[&ROOT[..], &[9, 1, column, row]].concat())?, data: value })
+    };
+    let vb = vec![
+        VarBind { name: id(&TRAP_OID)?, data: Value::ObjectIdentifier(id(&TRAP)?) },
+        column(2, text(alarm.code.name()))?,
+        column(4, text(&alarm.text))?,
+        column(5, text(&alarm.to_do))?,
+    ];
+    let mut notify = Notify::new(VarBindList(vb));
+    notify.header.session_id = session;
+    notify.to_bytes()
+}
+
+async fn read_on(mut reader: OwnedReadHalf) -> io::Result<(OwnedReadHalf, Vec<u8>)> {
+    let message = read(&mut reader).await?;
+    Ok((reader, message))
+}
+
+async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; HEAD_BYTES];
+    stream.read_exact(&mut message).await?;
+    let length = usize::try_from(Header::from_bytes(&message)?.payload_length).unwrap_or(usize::MAX);
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    message.resize(HEAD_BYTES + length, 0);
+    stream.read_exact(message.get_mut(HEAD_BYTES..).unwrap_or_default()).await?;
+    Ok(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use agentx::encodings::{SearchRange, Value};
+    use agentx::pdu::Type;
+
+    use super::{Tree, answer, gauge, id, name_of};
+
+    #[test]
+    fn a_walk_finds_everything_in_order_and_ends() {
+        let tree = Tree::from([(vec![1, 3, 2], gauge(1)), (vec![1, 3, 10], gauge(2)), (vec![1, 4], gauge(3))]);
+        let end = id(&[1, 4]).unwrap();
+        let (mut at, mut found) = (id(&[1, 3]).unwrap(), Vec::new());
+        loop {
+            let [next] = answer(&tree, &Type::GetNext, &[SearchRange::new(at, end.clone())]).try_into().unwrap();
+            if next.data == Value::EndOfMibView {
+                break;
+            }
+            found.push(name_of(&next.name));
+            at = next.name;
+        }
+        assert_eq!(found, [vec![1, 3, 2], vec![1, 3, 10]]);
+        let get = |name: &[u32]| {
+            answer(&tree, &Type::Get, &[SearchRange::new(id(name).unwrap(), id(&[]).unwrap_or_default())])
+        };
+        assert_eq!((get(&[1, 4])[0].data.clone(), get(&[1, 5])[0].data.clone()), (gauge(3), Value::NoSuchInstance));
+    }
+}

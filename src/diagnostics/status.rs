@@ -1,0 +1,253 @@
+//! The node in one view: for `/v1/status`, the command line, and `/metrics`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+
+use crate::alarms::Alarms;
+use ringfort_admin::access::refusals::Refusals;
+use ringfort_base::{release, time};
+use ringfort_cluster::handoff::{Handoff, Progress};
+use ringfort_cluster::ring::Ring;
+use ringfort_cluster::survival::Survives;
+use ringfort_control::message;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::diagnostics::alarm::Alarm;
+use ringfort_runtime::addresses::Addresses;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::program::COMMIT;
+use ringfort_runtime::subsystem::Subsystems;
+use ringfort_runtime::telemetry::{Gauge, Telemetry};
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+
+/// A node in one view.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Status {
+    pub node: u64,
+    pub name: String,
+    pub cluster: String,
+    pub release: &'static str,
+    pub commit: &'static str,
+    pub worker_pid: u32,
+    /// `yes`, `draining` or `recovering`.
+    pub serving: &'static str,
+    /// Where devices and programs reach it.
+    pub addresses: Vec<String>,
+    /// It listens on loopback only: devices on other machines cannot reach it.
+    pub loopback_only: bool,
+    /// Seconds since its start.
+    pub uptime_s: u64,
+    pub partitions: usize,
+    pub buckets: usize,
+    /// Who owns what, in short.
+    pub ring: RingCounts,
+    /// This node in the control group.
+    pub control: ControlView,
+    pub survives: Survives,
+    pub alarms: Vec<Alarm>,
+    /// Bytes of the disk.
+    pub disk: Disk,
+    /// The journal since the start.
+    pub journal: JournalCounts,
+}
+
+/// A node in the control group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ControlView {
+    /// Who orders changes, where this node hears somebody who does.
+    pub leader: Option<u64>,
+    /// The last one in which it voted.
+    pub term: u64,
+    /// So many entries of the history are in its copy.
+    pub applied: u64,
+    /// Rises when the control group is recovered from a survivor.
+    pub generation: u64,
+    /// Milliseconds since it had contact with a leader that a majority stands by; none: not since its start.
+    pub contact_ms: Option<u64>,
+}
+
+/// The layout in short.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RingCounts {
+    pub version: u64,
+    /// Nodes that are to own data.
+    pub nodes: Vec<u64>,
+    /// Partitions whose owners are changing.
+    pub moving: usize,
+    /// Partitions of which an owner does not have everything yet.
+    pub behind: usize,
+    /// Partitions that this node still has to merge.
+    pub to_merge: usize,
+    /// Bytes of objects that came for partitions since the start.
+    pub merged_bytes: u64,
+}
+
+/// Bytes of the disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Disk {
+    pub free: u64,
+    pub total: u64,
+    /// Kept free of new data.
+    pub reserve: u64,
+    pub index: u64,
+}
+
+/// The journal since the start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct JournalCounts {
+    pub records: u64,
+    pub groups: u64,
+    /// Bytes of the records.
+    pub bytes: u64,
+    /// Bytes not yet in the index.
+    pub overlay_bytes: u64,
+}
+
+/// Sums up this node for `/v1/status` and `/metrics`.
+pub struct StatusReporter {
+    addresses: Arc<Addresses>,
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    store: Arc<DiskStore>,
+    telemetry: Arc<Telemetry>,
+    subsystems: Subsystems,
+    refusals: Arc<Refusals>,
+    handoff: Arc<Handoff>,
+    ring: Arc<Ring>,
+    alarms: Arc<Alarms>,
+}
+
+impl StatusReporter {
+    pub fn new(
+        runtime: &Runtime,
+        subsystems: Subsystems,
+        refusals: Arc<Refusals>,
+        handoff: Arc<Handoff>,
+        ring: Arc<Ring>,
+        alarms: Arc<Alarms>,
+    ) -> Self {
+        Self {
+            addresses: runtime.addresses.clone(),
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            store: runtime.store.clone(),
+            telemetry: runtime.telemetry.clone(),
+            subsystems,
+            refusals,
+            handoff,
+            ring,
+            alarms,
+        }
+    }
+
+    fn owned_partitions(&self) -> usize {
+        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let owns = |assignment: &Assignment| assignment.lists().any(|list| list.owners.contains(&me));
+        state.layout.assignments().filter(|(_, assignment)| owns(assignment)).count()
+    }
+
+    fn ring_counts(&self) -> RingCounts {
+        let state = self.control.state();
+        let layout = &state.layout;
+        let behind = |assignment: &Assignment| {
+            assignment.lists().any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
+        };
+        let Progress { partitions, bytes, .. } = self.handoff.progress();
+        RingCounts {
+            version: layout.version,
+            nodes: layout.nodes.keys().map(|node| node.0).collect(),
+            moving: layout.assignments().filter(|(_, assignment)| assignment.next.is_some()).count(),
+            behind: layout.assignments().filter(|(_, assignment)| behind(assignment)).count(),
+            to_merge: partitions,
+            merged_bytes: bytes,
+        }
+    }
+
+    fn control_view(&self) -> ControlView {
+        let message::Status { leader, term, next, generation, contact_ms, .. } = self.control.group.status();
+        ControlView { leader, term, applied: next, generation, contact_ms }
+    }
+
+    /// This node in one view.
+    #[must_use]
+    pub fn view(&self) -> Status {
+        let space = self.disk.space();
+        let stats = self.store.journal().stats();
+        Status {
+            node: self.cluster.who.node.0,
+            name: self.cluster.who.name.clone(),
+            cluster: self.cluster.who.cluster.to_string(),
+            release: release::own(),
+            commit: COMMIT,
+            worker_pid: std::process::id(),
+            serving: match (self.cluster.sends_away(), self.cluster.is_serving()) {
+                (true, _) => "draining",
+                (false, true) => "yes",
+                (false, false) => "recovering",
+            },
+            addresses: self.addresses.to_open(),
+            loopback_only: self.addresses.is_loopback_only(),
+            uptime_s: time::mono().saturating_duration_since(self.cluster.started).as_secs(),
+            partitions: self.owned_partitions(),
+            buckets: self.control.state().visible_buckets().count(),
+            ring: self.ring_counts(),
+            control: self.control_view(),
+            survives: self.ring.survives(),
+            alarms: self.alarms.list(),
+            disk: Disk {
+                free: space.map_or(0, |space| space.free),
+                total: space.map_or(0, |space| space.total),
+                reserve: self.disk.reserve(),
+                index: self.store.index_bytes(),
+            },
+            journal: JournalCounts {
+                records: stats.records.load(Ordering::Relaxed),
+                groups: stats.groups.load(Ordering::Relaxed),
+                bytes: stats.bytes.load(Ordering::Relaxed),
+                overlay_bytes: self.store.overlay_bytes() as u64,
+            },
+        }
+    }
+
+    /// The text of `/metrics`.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        let status = self.view();
+        let busy_us = self.store.journal().stats().busy_ns.load(Ordering::Relaxed) / 1000;
+        let gauge = |name, help, value| Gauge { name, help, value };
+        let mut gauges = vec![
+            gauge("ringfort_journal_records_total", "Records made durable.", status.journal.records),
+            gauge("ringfort_journal_syncs_total", "Commit groups made durable, one sync each.", status.journal.groups),
+            gauge("ringfort_journal_bytes_total", "Bytes of records made durable.", status.journal.bytes),
+            gauge("ringfort_journal_busy_microseconds_total", "Time spent writing and syncing groups.", busy_us),
+            gauge(
+                "ringfort_overlay_bytes",
+                "Bytes durable or on their way and not yet in the index.",
+                status.journal.overlay_bytes,
+            ),
+            gauge("ringfort_index_bytes", "Bytes of the index on disk.", status.disk.index),
+            gauge("ringfort_disk_free_bytes", "Free bytes of the data directory's file system.", status.disk.free),
+            gauge("ringfort_disk_reserve_bytes", "Free bytes below which writes are refused.", status.disk.reserve),
+            gauge("ringfort_alarms", "Alarms raised now.", status.alarms.len() as u64),
+            gauge(
+                "ringfort_connections_max",
+                "Connections that this machine takes at once.",
+                self.permits.connections.all as u64,
+            ),
+            gauge("ringfort_tasks", "Tasks running now.", worker::running() as u64),
+            gauge("ringfort_uptime_seconds", "Seconds since the process began to serve.", status.uptime_s),
+        ];
+        gauges.push(self.permits.shares.gauge());
+        gauges.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.gauges()));
+        self.telemetry.prometheus(&gauges) + &self.refusals.prometheus()
+    }
+}

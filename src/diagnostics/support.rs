@@ -1,0 +1,51 @@
+//! The vendor's support, as far as the site allows to reach it: to whose key bundles are encrypted, and where they may be sent.
+
+use serde::Serialize;
+
+use crate::mail::Mailer;
+use ringfort_base::redact;
+use ringfort_proto::control::difference::private;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// Where a bundle goes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Destination {
+    /// A URL without its secrets, or mail addresses.
+    pub to: String,
+    /// False: no support address is set, so those who get alarms get the bundle.
+    pub is_vendor: bool,
+}
+
+impl Mailer {
+    /// `None` if no bundle can be sent from here.
+    #[must_use]
+    pub fn bundle_destination(&self) -> Option<Destination> {
+        let settings = self.configuration.now();
+        if let Some(vendor) = &settings.support.upload {
+            return Some(Destination { to: redact::addresses(&vendor.url), is_vendor: true });
+        }
+        let to = settings.mail.as_ref()?.for_bundles(&settings.support)?.to.join(", ");
+        Some(Destination { to, is_vendor: !settings.support.mail.is_empty() })
+    }
+
+    /// Sends a bundle: straight to `support_url`, else by mail; with `part`, only that mail.
+    ///
+    /// # Errors
+    /// Where it may not, or does not arrive.
+    pub async fn send_bundle(&self, caller: &Caller, id: &str, part: Option<usize>) -> Result<(), NodeError> {
+        let bundle = self.bundles.get(id)?;
+        let Some(vendor) = self.configuration.now().support.upload.clone() else {
+            return self.mail_bundle(caller, id, part).await;
+        };
+        if part.is_some() {
+            return Err(NodeError::Unsuitable("an upload has no parts; nothing was sent".to_owned()));
+        }
+        let to = private(&redact::addresses(&vendor.url));
+        let sending = move || vendor.send(&bundle.name(), &bundle.bytes).map_err(NodeError::Unsuitable);
+        worker::block("sending a bundle", sending).await?;
+        self.bundles.note_bundle(caller, format!("sends diagnostics bundle {id} to {to}")).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,395 @@
+//! Stores this node's events and merges those of all nodes with `proto::diagnostics::timeline`. The latest events stay
+//! in memory, and the lasting kinds also go to disk. A full or slow disk loses entries and blocks nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+
+use crate::blackbox::BlackBox;
+use crate::events::EventId;
+use crate::{crashes, logs};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::crash::UNNOTED;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::diagnostics::event::{Event, Kind, NumberedEvent, RecentEvents};
+use ringfort_proto::diagnostics::logline::Record;
+use ringfort_proto::diagnostics::logline::stamp::Stamp;
+use ringfort_proto::diagnostics::timeline::{Entry, Linked};
+use ringfort_proto::diagnostics::{dates, timeline};
+use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
+use ringfort_store::logbook::{Bounds, Writer};
+
+/// Bytes of the timeline on disk: entries of about 300, so tens of thousands, the changes of years.
+const TIMELINE_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+/// Bytes of one of its segments: the oldest sixteenth goes at once.
+const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
+/// Entries that wait for the disk: more than a cluster changes while a disk hangs for its longest.
+const TIMELINE_WAITING_MAX: usize = 1000;
+/// How long a node that starts waits for its supervisor's report about the end before it: some ticks of that.
+const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
+
+/// Under `blackbox`.
+pub const TIMELINE_DIR: &str = "timeline";
+
+const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_BOOK_BYTES };
+
+/// What all nodes told.
+struct Gathered {
+    linked: Vec<Linked>,
+    unanswered: BTreeMap<NodeId, &'static str>,
+}
+
+/// What is looked for.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Filter {
+    /// Wall milliseconds from which on.
+    pub since_ms: u64,
+    /// Wall milliseconds up to which.
+    pub until_ms: u64,
+    /// Only what is about this node, or what it alone tells.
+    pub node: Option<NodeId>,
+    /// Only of this kind.
+    pub kind: Option<String>,
+    /// Entries at most: the newest ones.
+    pub limit: usize,
+}
+
+impl Default for Filter {
+    fn default() -> Self {
+        Self { since_ms: 0, until_ms: u64::MAX >> 16, node: None, kind: None, limit: TIMELINE_PAGE_MAX }
+    }
+}
+
+/// An entry for programs and people.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct EntryView {
+    pub id: String,
+    /// When it was seen first.
+    pub at: String,
+    pub kind: String,
+    /// The node that it is about.
+    pub node: Option<NodeId>,
+    pub code: Option<String>,
+    /// Who ordered it.
+    pub by: Option<String>,
+    /// For people.
+    pub text: String,
+    pub told_by: Vec<NodeId>,
+    /// The id of what it follows from.
+    pub cause: Option<String>,
+    pub cause_text: Option<String>,
+    /// The id of what is over with it.
+    pub ends: Option<String>,
+}
+
+/// What changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct TimelineView {
+    /// Oldest first.
+    pub entries: Vec<EntryView>,
+    /// Whether there are older ones that fit.
+    pub more: bool,
+    /// Who did not answer, and why.
+    pub unanswered: BTreeMap<NodeId, &'static str>,
+}
+
+impl Filter {
+    /// Reads a time as users type it, or a time ago such as `2h`.
+    ///
+    /// # Errors
+    /// What it should be, in words.
+    pub fn period(text: &str) -> Result<Period, String> {
+        Period::parse_or_ago(text, time::wall_ms()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
+    }
+
+    /// The beginning of that period.
+    ///
+    /// # Errors
+    /// As [`Self::period`].
+    pub fn instant(text: &str) -> Result<u64, String> {
+        Self::period(text).map(|period| period.first_ms)
+    }
+
+    fn takes(&self, link: &Linked) -> bool {
+        let Linked { entry, told_by, .. } = link;
+        let of_node = |node: NodeId| entry.node == Some(node) || (entry.node.is_none() && **told_by == [node]);
+        (self.since_ms..=self.until_ms).contains(&entry.at_ms())
+            && self.node.is_none_or(of_node)
+            && self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)
+    }
+}
+
+impl Gathered {
+    fn view(&self, filter: &Filter) -> TimelineView {
+        let texts: BTreeMap<&str, &str> = self.linked.iter().map(|link| (&*link.entry.id, &*link.entry.text)).collect();
+        let fitting: Vec<&Linked> = self.linked.iter().filter(|link| filter.takes(link)).collect();
+        let skip = fitting.len().saturating_sub(filter.limit);
+        let view = |link: &&Linked| {
+            let Linked { entry, told_by, cause, ends } = (*link).clone();
+            let at = time::rfc3339(entry.at_ms());
+            let Entry { id, kind, node, code, by, text, .. } = entry;
+            let cause_text = cause.as_deref().and_then(|cause| texts.get(cause)).map(|text| (*text).to_owned());
+            EntryView { id, at, kind, node, code, by, text, told_by, cause, cause_text, ends }
+        };
+        TimelineView {
+            entries: fitting.iter().skip(skip).map(view).collect(),
+            more: skip > 0,
+            unanswered: self.unanswered.clone(),
+        }
+    }
+}
+
+/// Stores this node's events: the latest in memory, and the lasting ones on disk.
+pub struct Timeline {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) disk: Arc<DataDisk>,
+    pub(crate) black_box: Arc<BlackBox>,
+    pub(crate) send: mpsc::Sender<Record>,
+    pub(crate) queue: Mutex<Option<mpsc::Receiver<Record>>>,
+    /// Serves the event stream, and stands in for a disk whose directory is gone or hidden.
+    pub(crate) recent: Mutex<RecentEvents>,
+    /// Wakes the followers of the event stream.
+    pub(crate) last_seq: watch::Sender<u64>,
+    pub(crate) last_stamp: AtomicU64,
+    pub(crate) lost: AtomicU64,
+}
+
+impl Timeline {
+    pub fn new(runtime: &Runtime, black_box: Arc<BlackBox>) -> Self {
+        let (send, queue) = mpsc::channel(TIMELINE_WAITING_MAX);
+        Self {
+            cluster: runtime.cluster.clone(),
+            disk: runtime.disk.clone(),
+            black_box,
+            send,
+            queue: Mutex::new(Some(queue)),
+            recent: Mutex::default(),
+            last_seq: watch::Sender::default(),
+            last_stamp: AtomicU64::default(),
+            lost: AtomicU64::default(),
+        }
+    }
+
+    /// Writes entries until that of this node's stop is on disk.
+    pub async fn run(self: Arc<Self>) {
+        let Some(mut queue) = self.queue.lock().take() else { return };
+        let mut book = None;
+        while let Some(first) = queue.recv().await {
+            let mut records = vec![first];
+            while let Ok(next) = queue.try_recv() {
+                records.push(next);
+            }
+            let stops =
+                |record: &Record| record.fields.get("kind").is_some_and(|kind| kind == Kind::NodeStopped.name());
+            let ends = records.iter().any(stops);
+            let dir = self.book_of_changes();
+            let written = worker::block("writing the timeline", move || {
+                write(book, &dir, &records).map_err(|source| NodeError::Io { doing: "writing the timeline", source })
+            });
+            book = match written.await {
+                Ok(book) => {
+                    self.black_box.fill_box();
+                    Some(book)
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "what changed is not on disk");
+                    None
+                }
+            };
+            if ends {
+                return;
+            }
+        }
+    }
+
+    /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
+    pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
+        let (node, start) = (self.cluster.who.node, self.life());
+        let mut recent = self.recent.lock();
+        for event in events {
+            let (seq, at_ms) = (recent.last() + 1, time::wall_ms());
+            let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
+            if numbered.event.kind.is_kept() {
+                let clock = self.cluster.stamp().max(numbered.stamp.0);
+                let last = Stamp(self.last_stamp.load(Ordering::Relaxed)).unless_ahead_of(at_ms);
+                numbered.stamp = Stamp(timeline::stamp_after(last.0, clock));
+                self.last_stamp.store(numbered.stamp.0, Ordering::Relaxed);
+                numbered.lost_before = self.lost.swap(0, Ordering::Relaxed);
+                if self.send.try_send(record_of(node, start, &numbered)).is_err() {
+                    self.lost.store(numbered.lost_before + 1, Ordering::Relaxed);
+                }
+            }
+            recent.push(numbered);
+        }
+        self.last_seq.send_replace(recent.last());
+    }
+
+    /// How this node's life before ended, in words, where it did not in order.
+    pub(crate) async fn last_unclean_exit(&self) -> Option<String> {
+        let dir = self.book_of_changes();
+        let looked = worker::block("reading the timeline", move || {
+            let last = logs::reader(dir).tail(1);
+            last.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
+        });
+        let lines = looked.await.unwrap_or_default();
+        let last = lines.last().and_then(|line| Record::parse(&line.bytes)).and_then(Entry::of_record)?;
+        if last.kind == Kind::NodeStopped.name() {
+            return None;
+        }
+        let deadline = time::mono() + END_FOUND_WITHIN;
+        loop {
+            if let Some(reason) = self.end_reported_since(last.at_ms()).await {
+                return Some(format!("failed: {reason}"));
+            }
+            if time::mono() >= deadline {
+                return Some(format!(
+                    "failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it"
+                ));
+            }
+            // Its supervisor looks into it at the same time.
+            tokio::time::sleep(WATCH_TICK).await;
+        }
+    }
+
+    /// The reason of the last report about an end of this node since then.
+    async fn end_reported_since(&self, since_ms: u64) -> Option<String> {
+        let me = self.cluster.who.node;
+        let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
+        let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
+        let mut its = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
+        let since = since_ms..=dates::latest_ms(time::wall_ms().max(since_ms)).unwrap_or(u64::MAX);
+        its.find(|report| since.contains(&at_ms(&report.at))).map(|report| report.reason)
+    }
+
+    fn book_of_changes(&self) -> PathBuf {
+        self.black_box.blackbox_dir().join(TIMELINE_DIR)
+    }
+
+    /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
+    pub async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
+        let dir = of.map_or_else(|| self.book_of_changes(), |node| self.black_box.box_of(node, TIMELINE_DIR));
+        let is_open = until_ms >= Filter::default().until_ms;
+        let until =
+            move |box_end| if is_open { logs::open_end(since_ms, box_end) } else { Stamp::end_of_ms(until_ms).0 };
+        let read = worker::block("reading the timeline", move || {
+            let reader = logs::reader(dir);
+            let box_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
+            let (since, until) = (Stamp::of_ms(since_ms).0, until(box_end));
+            let want = Want { since, until, lines_max: TIMELINE_PAGE_MAX, ..Want::default() };
+            let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
+            page.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
+        });
+        let read = read.await.inspect_err(|error| tracing::warn!(%error, "what changed cannot be read"));
+        let lines = match (read, of) {
+            (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
+            (Err(_), None) => Vec::new(),
+            (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
+        };
+        let recent = if of.is_none() { self.recent_changes(since_ms, Stamp(until(None)).ms()) } else { Vec::new() };
+        let all = with_recent(lines, recent);
+        let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
+        DiagnosisResponse::Timeline(all.into_iter().skip(skip).map(|line| Blob(line.into())).collect())
+    }
+
+    /// What this node saw change since then, oldest first.
+    pub(crate) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
+        let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
+        let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
+        let mut entries = read_told(self.cluster.who.node, &told);
+        entries.sort_by_key(|entry| entry.stamp);
+        entries
+    }
+
+    fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
+        let (node, start) = (self.cluster.who.node, self.life());
+        let recent = self.recent.lock();
+        let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
+        fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
+    }
+
+    /// What changed, as all nodes tell it.
+    pub async fn view(&self, filter: &Filter) -> TimelineView {
+        self.gather(filter.since_ms, filter.until_ms).await.view(filter)
+    }
+
+    async fn gather(&self, since_ms: u64, until_ms: u64) -> Gathered {
+        let since_ms = since_ms.saturating_sub(TIMELINE_CAUSE_MS);
+        let until_ms = until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
+        let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
+        let (mut entries, mut unanswered) = (Vec::new(), BTreeMap::new());
+        for said in self.cluster.diagnose_all(&request(None), self.answer_timeline(None, since_ms, until_ms)).await {
+            match said.found {
+                Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
+                Ok(_) => {
+                    unanswered.insert(said.node, "its answer is not understood");
+                }
+                Err(why) => {
+                    unanswered.insert(said.node, why);
+                }
+            }
+        }
+        // What is kept of those who are gone, by whom ever.
+        for node in unanswered.keys() {
+            for said in self
+                .cluster
+                .diagnose_all(&request(Some(*node)), self.answer_timeline(Some(*node), since_ms, until_ms))
+                .await
+            {
+                if let Ok(DiagnosisResponse::Timeline(told)) = said.found {
+                    entries.extend(read_told(*node, &told));
+                }
+            }
+        }
+        Gathered { linked: timeline::link(entries), unanswered }
+    }
+}
+
+/// The line that stands for an event on disk and between nodes.
+fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
+    let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
+    let Event { kind, node, code, text, epoch, by } = event;
+    let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
+    let id = EventId { node: teller, start, seq }.to_string();
+    let (kind, code) = (kind.name().to_owned(), code.map(str::to_owned));
+    Entry { id, stamp, teller, kind, node, code, epoch, by, text }.to_record(start, seq)
+}
+
+/// Lines of the disk and those in memory that are not among them, oldest first.
+fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    let known: BTreeSet<&[u8]> = lines.iter().map(Vec::as_slice).collect();
+    let new: Vec<Vec<u8>> = recent.into_iter().filter(|line| !known.contains(line.as_slice())).collect();
+    lines.extend(new);
+    lines
+}
+
+/// What a node told of what it saw itself; a line that is none, or is another's, is left out.
+fn read_told(node: NodeId, told: &[Blob]) -> Vec<Entry> {
+    let records = told.iter().take(TIMELINE_PAGE_MAX).filter_map(|line| Record::parse(&line.0));
+    records.filter(|record| record.node == node).filter_map(Entry::of_record).collect()
+}
+
+fn write(book: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
+    let mut book = book.map_or_else(|| Writer::open(dir, BOUNDS, logs::read_mark), Ok)?;
+    for record in records {
+        let line = record.encode();
+        let mark = logs::read_mark(&line).unwrap_or_default();
+        book.append(&mark, &line)?;
+    }
+    book.sync()?;
+    Ok(book)
+}

@@ -1,0 +1,93 @@
+//! Counts requests by client at the gate. The busiest clients appear in reports of overload and on the runtime page.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::limits::ASKERS_WINDOW;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::top_clients::{Client, ClientCounts, TopClients};
+use ringfort_runtime::caller::Caller;
+
+/// Of so many requests one is looked at: whoever asks too much makes thousands.
+const ASKERS_SAMPLED: u64 = 16;
+/// Fewer requests in the window, and it says nothing who made them.
+const ASKERS_MIN: u64 = 1_000;
+/// So many are shown.
+const ASKERS_SHOWN: usize = 5;
+/// Whoever makes so many of a hundred requests is told of where there are too many.
+const ASKERS_TOLD_PERCENT: u64 = 50;
+
+/// Somebody who asked much in the last minute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientView {
+    /// The address; `local` through the control socket.
+    pub from: String,
+    /// The token's or user's name.
+    pub name: String,
+    /// Requests, about.
+    pub requests: u64,
+    pub percent: u64,
+}
+
+/// Counts the requests of each client.
+#[derive(Default)]
+pub struct ClientCounter {
+    requests: AtomicU64,
+    askers: Mutex<ClientCounts>,
+}
+
+impl ClientCounter {
+    /// Somebody asks for values.
+    pub fn note_caller(&self, caller: &Caller) {
+        // Whoever asks much is met often enough; the others pay nothing.
+        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {
+            return;
+        }
+        let asker = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
+        self.askers.lock().note(asker, time::steady_ms().0);
+    }
+
+    /// Who asked most in the last minute, where that is something to speak of.
+    pub(crate) fn askers(&self) -> Vec<ClientView> {
+        let mut askers = self.askers.lock();
+        let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
+        if all.saturating_mul(ASKERS_SAMPLED) < ASKERS_MIN {
+            return Vec::new();
+        }
+        let view = |(asker, count): (Client, u64)| ClientView {
+            from: asker.from.map_or_else(|| "local".to_owned(), |from| from.to_string()),
+            name: asker.name.to_string(),
+            requests: count.saturating_mul(ASKERS_SAMPLED),
+            percent: count.saturating_mul(100) / all.max(1),
+        };
+        most.into_iter().map(view).collect()
+    }
+
+    /// Behind the words about a node that has too much to do.
+    pub(crate) fn who_asks_most(&self) -> String {
+        self.askers().first().filter(|most| most.percent >= ASKERS_TOLD_PERCENT).map_or_else(String::new, in_words)
+    }
+}
+
+fn in_words(most: &ClientView) -> String {
+    let ClientView { from, name, requests, percent } = most;
+    let per_s = requests / ASKERS_WINDOW.as_secs();
+    format!(
+        " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, {per_s} requests a \
+         second."
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClientView, in_words};
+
+    #[test]
+    fn who_asks_most_is_said_with_the_rate() {
+        let most = ClientView { from: "10.0.0.7".into(), name: "meters".into(), requests: 90_000, percent: 93 };
+        let words = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
+        assert_eq!(in_words(&most), words);
+    }
+}

@@ -1,0 +1,135 @@
+//! Tries a group of settings on every machine, as that machine has them in force.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::mail::outbox::Outbox;
+use crate::mail::relay::Relay;
+use crate::snmp;
+use ringfort_config::shared;
+use ringfort_features::backup::Backups;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, Settings};
+use ringfort_runtime::vendor::Vendor;
+use ringfort_runtime::{Runtime, worker};
+
+/// For one machine's trial: a person waits.
+const PATIENCE: Duration = Duration::from_secs(25);
+const ASK_WITHIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trial {
+    pub machine: String,
+    pub ok: bool,
+    /// What worked, or why it did not.
+    pub text: String,
+}
+
+/// Tests groups of settings.
+pub struct Trials {
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    outbox: Arc<Outbox>,
+    backups: Arc<Backups>,
+}
+
+impl Trials {
+    pub fn new(runtime: &Runtime, outbox: Arc<Outbox>, backups: Arc<Backups>) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            outbox,
+            backups,
+        }
+    }
+
+    /// Tries the group with this name or key. The results are in the order of the machines' names.
+    ///
+    /// # Errors
+    /// There is no such group.
+    pub async fn on_all(&self, caller: &Caller, name: &str) -> Result<Vec<Trial>, NodeError> {
+        let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
+        // A trial is wanted also where the cluster has no majority.
+        if self.control.group.catch_up().await.is_ok() {
+            self.control
+                .order_in_words(caller, format!("tests the settings for {}", group.name), Command::Note)
+                .await?;
+        }
+        let question = Question::Test(group.name.to_owned());
+        let (mut trials, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, self.here(group.name)).await;
+        trials.extend(unanswered.into_iter().map(|it| Trial { machine: it.machine, ok: false, text: it.why }));
+        trials.sort_by(|one, other| one.machine.cmp(&other.machine));
+        Ok(trials)
+    }
+
+    pub async fn here(&self, group: &str) -> Trial {
+        // The setting may have been saved at another machine a moment ago.
+        self.control.catch_up_if_possible().await;
+        self.configuration.change_machine(|_| {});
+        let late = |_| Err(format!("no result within {} s", PATIENCE.as_secs()));
+        let result = tokio::time::timeout(PATIENCE, Box::pin(self.try_group(&self.configuration.now(), group)))
+            .await
+            .unwrap_or_else(late);
+        Trial { machine: self.cluster.who.name.clone(), ok: result.is_ok(), text: result.unwrap_or_else(|why| why) }
+    }
+
+    async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
+        let missing = |key: &str| format!("`{key}` is not set");
+        let listed = |items: &[String]| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
+        match group {
+            "backups" => {
+                self.backups.try_directory(settings.backups.clone().ok_or_else(|| missing("backup_dir"))?).await
+            }
+            "mail" => {
+                self.outbox
+                    .test(settings.mail.as_ref().ok_or_else(|| missing("mail_server"))?, &self.cluster.who.name)
+                    .await
+            }
+            "support" => support(settings).await,
+            "updates" => {
+                ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::try_list).await
+            }
+            "snmp" => snmp::try_master(settings.snmp.as_ref().ok_or_else(|| missing("snmp_master"))?).await,
+            "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
+            _ => {
+                let dir = settings.import_dir.clone();
+                let read = move || Ok(dir.map(|dir| std::fs::read_dir(&dir).map(|_| dir)).transpose());
+                let dir = worker::block("trying a setting", read).await.map_err(|error| error.to_string())?;
+                let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
+                let files = dir.map_or_else(|| "no files".to_owned(), |dir| format!("files in {}", dir.display()));
+                let others =
+                    if settings.may_call.is_empty() { "no other".to_owned() } else { listed(&settings.may_call) };
+                Ok(format!("jobs may call this machine and {others}, and may import {files}"))
+            }
+        }
+    }
+}
+
+/// Sends nothing: a vendor should not get a mail from each machine of each site.
+async fn support(settings: &Settings) -> Result<String, String> {
+    if let Some(vendor) = settings.support.upload.clone() {
+        return ask_vendor(vendor, Vendor::try_upload).await;
+    }
+    let to = settings.support.mail.clone();
+    if to.is_empty() {
+        return Err("neither `support_url` nor `support_mail` is set".to_owned());
+    }
+    let mail = settings.mail.as_ref().ok_or("`support_mail` needs a relay, and `mail_server` is not set")?;
+    let accepted = format!("the relay accepts mail for {}; none was sent", to.join(", "));
+    Relay::with(mail, PATIENCE, move |relay| relay.try_recipients(&to)).await.map_err(|failure| failure.why)?;
+    Ok(accepted)
+}
+
+async fn ask_vendor(vendor: Vendor, ask: fn(&Vendor) -> Result<String, String>) -> Result<String, String> {
+    worker::block("trying a setting", move || Ok(ask(&vendor))).await.map_err(|error| error.to_string())?
+}

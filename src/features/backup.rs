@@ -1,0 +1,287 @@
+//! Backups: everything that people and devices have put into the cluster, as one stream from any node, while it goes on
+//! serving. What was acknowledged before a backup begins is in it, as it asks as many owners of each key as a read does.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::control::schemas::Schema;
+use serde::Deserialize;
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use crate::backup::claim::Attempts;
+use crate::backup::format::{Access, BucketHead, Head, Part, SavedTask, Writer};
+use crate::documents::DocumentService;
+use crate::export;
+use crate::export::Lines;
+use crate::fleets::manage;
+use crate::sinks::{SinkService, saved};
+use crate::tasks::TaskService;
+use ringfort_base::{release, time};
+use ringfort_kv::Keys;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::State;
+use ringfort_proto::documents::Documents;
+use ringfort_proto::register::refused_bucket;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, shared};
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+
+mod claim;
+mod files;
+pub mod format;
+mod health;
+pub mod keeper;
+pub mod restore;
+pub mod view;
+
+const DOING: &str = "writing a backup";
+
+/// Pieces waiting for a slow reader.
+const PIECES_AHEAD: usize = 2;
+
+/// Makes backups, on request and by a schedule, and restores them.
+pub struct Backups {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    tasks: Arc<TaskService>,
+    documents: Arc<DocumentService>,
+    sinks: Arc<SinkService>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    configuration: Arc<Configuration>,
+    /// When the schedule in force began, by the steady clock.
+    scheduled_ms: AtomicU64,
+    /// Why the last scheduled one was not made.
+    failed: Mutex<Option<String>>,
+    /// When this node last owed no backup, by the steady clock.
+    good_ms: AtomicU64,
+    attempts: Attempts,
+}
+
+/// A file with a backup on the disk of this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupFile {
+    pub name: String,
+    pub bytes: u64,
+    pub at: String,
+}
+
+fn failed(source: io::Error) -> NodeError {
+    NodeError::Io { doing: DOING, source }
+}
+
+fn refused(what: impl std::fmt::Display) -> NodeError {
+    NodeError::Unsuitable(format!("{what}; nothing was changed"))
+}
+
+impl Backups {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        tasks: Arc<TaskService>,
+        documents: Arc<DocumentService>,
+        sinks: Arc<SinkService>,
+    ) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            tasks,
+            documents,
+            sinks,
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            stopping: runtime.stopping.clone(),
+            configuration: runtime.configuration.clone(),
+            scheduled_ms: AtomicU64::new(time::steady_ms().0),
+            failed: Mutex::default(),
+            good_ms: AtomicU64::new(time::steady_ms().0),
+            attempts: Attempts::default(),
+        }
+    }
+
+    /// Begins a backup. What fails later breaks the stream off, and a file without its end is none.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn make(&self, caller: &Caller) -> Result<Pieces, NodeError> {
+        let place = Arc::new(self.permits.long_job()?);
+        // Buckets and users of a moment ago are in it, and the audit knows who has it. Values are saved also without a majority.
+        if self.control.group.catch_up().await.is_ok() {
+            self.control.order_in_words(caller, "makes a backup".to_owned(), Command::Note).await?;
+        }
+        let view = self.control.view();
+        let state = Arc::clone(&view.state);
+        if state.is_being_restored() {
+            state
+                .unfinished_restores()
+                .flat_map(|restore| restore.closed)
+                .try_for_each(|name| view.check_open(&name))?;
+        }
+        let head = Head {
+            format: format::of_level(state.level()),
+            release: release::own().to_owned(),
+            cluster: self.cluster.who.cluster.to_string(),
+            node: self.cluster.who.name.clone(),
+            at: time::rfc3339(time::wall_ms()),
+        };
+        let mut writer = Writer::default();
+        writer
+            .part(&Part::Backup(head))
+            .and_then(|()| writer.part(&Part::Access(access_of(&state))))
+            .map_err(failed)?;
+        manage::saved(&state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (keys, documents, sinks) = (self.keys.clone(), Arc::clone(&self.documents), Arc::clone(&self.sinks));
+        let permits = Arc::clone(&self.permits);
+        worker::feed("backup", to.clone(), async move {
+            let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
+            for (name, bucket) in state.visible_buckets() {
+                // Half of a bucket would later pass for all of it.
+                if view.check_open(name).is_err() {
+                    continue;
+                }
+                let Ok(writer) = saved else { break };
+                let lines = export::rows_of(&keys, bucket, Arc::clone(&place));
+                saved = save(writer, Part::Bucket(head_of(&state, name, bucket)), lines, &permits, &to).await;
+                if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
+                    let Ok(writer) = saved else { break };
+                    let head = Part::Refused { register: name.clone() };
+                    saved =
+                        save(writer, head, export::rows_of(&keys, refused, Arc::clone(&place)), &permits, &to).await;
+                }
+            }
+            let last = match async { save_undelivered(saved?, &sinks, &state, &to).await }.await {
+                Ok(writer) => writer.end().map(Into::into),
+                // Whoever reads no more needs no reason.
+                Err(_) if to.is_closed() => return,
+                Err(error) => {
+                    tracing::error!(%error, "a backup broke off");
+                    Err(io::Error::other(error))
+                }
+            };
+            let _gone = to.send(last).await;
+        });
+        Ok(pieces)
+    }
+}
+
+fn head_of(state: &State, name: &str, bucket: &Bucket) -> BucketHead {
+    let Schema { strong, indexes } = state.schema(bucket.id).clone();
+    BucketHead {
+        name: name.to_owned(),
+        definition: bucket.definition.clone(),
+        columns: bucket.columns.clone(),
+        fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
+        strong_fields: strong,
+        indexes,
+    }
+}
+
+/// Writes a bucket. While this node has requests at work, it rests after each piece for as long as that took.
+async fn save(
+    mut writer: Writer,
+    head: Part,
+    mut lines: Lines,
+    permits: &Permits,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    writer.part(&head).map_err(failed)?;
+    loop {
+        let began = time::mono();
+        let (piece, rest) = lines.next().await?;
+        let Some(piece) = piece else { return Ok(writer) };
+        lines = rest;
+        let ready;
+        (writer, ready) = worker::block(DOING, move || {
+            writer.lines(&piece).map_err(failed)?;
+            let ready = writer.take();
+            Ok((writer, ready))
+        })
+        .await?;
+        let took = began.elapsed();
+        if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+            return Err(NodeError::Unknown);
+        }
+        if permits.inside_now() > 0 {
+            tokio::time::sleep(took).await;
+        }
+    }
+}
+
+async fn save_undelivered(
+    mut writer: Writer,
+    sinks: &SinkService,
+    state: &State,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for mut walk in saved::walks(state) {
+        while let Some(changes) = sinks.undelivered(&mut walk).await? {
+            let write = move || {
+                changes
+                    .into_iter()
+                    .try_for_each(|change| writer.part(&Part::Undelivered(change)))
+                    .map(|()| writer)
+                    .map_err(failed)
+            };
+            writer = worker::block(DOING, write).await?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
+}
+
+async fn save_documents(
+    mut writer: Writer,
+    service: &DocumentService,
+    documents: &Documents,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for (name, document) in &documents.all {
+        for version in &document.versions {
+            writer.part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?)).map_err(failed)?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
+}
+
+/// Users, tokens, settings and the definitions of jobs, as a backup holds them.
+fn access_of(state: &State) -> Access {
+    let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
+    Access {
+        users: (*state.users).clone(),
+        tokens: state.tokens.values().cloned().collect(),
+        layout_commit: state.layout_commit,
+        sinks: saved::documents(state),
+        settings: shared::for_backup(state),
+        tasks: tasks.map(|(name, task)| (name.clone(), SavedTask::of(task))).collect(),
+        sources: state
+            .sources()
+            .map(|(name, source, task)| {
+                let mut document = source.definition.document(&task.definition);
+                document.from = ringfort_base::redact::secret_parameters(&document.from);
+                (name.clone(), document)
+            })
+            .collect(),
+    }
+}

@@ -1,0 +1,199 @@
+//! Closes the buckets of a restore for one attempt, and opens them at its end. `proto::control::restore` has the rules.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringfort_proto::control::schemas::SchemaCommand;
+
+use crate::backup::Backups;
+use crate::backup::format::BucketHead;
+use crate::backup::refused;
+use ringfort_base::time;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
+use ringfort_proto::control::{Applied, Bucket, Command};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::register;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::error::NodeError;
+
+/// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
+const TAKEOVER_POLL: Duration = Duration::from_millis(100);
+
+/// The numbers of the attempts that run in this process.
+#[derive(Debug, Default)]
+pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
+
+impl Backups {
+    /// Whether nobody works on a restore any more, as this node sees it.
+    pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
+        let Some(Attempt { node, number }) = restore.attempt else { return true };
+        if node == self.cluster.who.node {
+            return !self.attempts.0.lock().contains(&number);
+        }
+        let sight = self.cluster.sight();
+        let runner = sight.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
+        runner.is_none_or(|peer| {
+            peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
+        })
+    }
+}
+
+/// The right to fill some buckets. If it is dropped before [`Claim::open`], they stay closed and an alarm is raised.
+pub(super) struct Claim {
+    backups: Arc<Backups>,
+    caller: Caller,
+    attempt: Attempt,
+    /// None: see [`Start::Unrecorded`].
+    marker: Option<String>,
+    /// Buckets that an earlier attempt may have filled in part.
+    leftovers: BTreeSet<String>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.backups.attempts.0.lock().remove(&self.attempt.number);
+    }
+}
+
+impl Claim {
+    /// Closes the buckets `targets`. `what` is the entry for the audit.
+    pub(super) async fn take(
+        backups: &Arc<Backups>,
+        caller: &Caller,
+        what: String,
+        marker: String,
+        mut targets: BTreeSet<String>,
+    ) -> Result<Self, NodeError> {
+        let start = plan(backups, &marker, &targets).await?;
+        backups.control.recheck(caller)?;
+        let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
+        backups.attempts.0.lock().insert(attempt.number);
+        let mut claim = Self {
+            backups: Arc::clone(backups),
+            caller: caller.clone(),
+            attempt,
+            marker: None,
+            leftovers: BTreeSet::new(),
+        };
+        match start {
+            Start::Unrecorded => {
+                return backups.control.order_in_words(caller, what, Command::Note).await.map(|_| claim);
+            }
+            Start::Again(earlier) => claim.leftovers = earlier.closed,
+            Start::New => {
+                let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
+                if backups.control.order_in_words(caller, "prepares a restore".to_owned(), create).await?
+                    != Applied::Made
+                {
+                    return Err(refused("the same restore has just been started elsewhere"));
+                }
+            }
+        }
+        targets.extend(claim.leftovers.iter().cloned());
+        let record = Unfinished { marker: marker.clone(), attempt: Some(attempt), closed: targets };
+        backups.control.order_in_words(caller, what, record.save()).await?;
+        // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
+        backups.control.group.catch_up().await?;
+        let state = backups.control.state();
+        if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
+            let undo = Unfinished { closed: claim.leftovers.clone(), ..record.clone() }.without(name);
+            backups.control.order_in_words(caller, "gives up a restore".to_owned(), undo).await?;
+            return Err(refused(Obstacle::Taken(name.clone())));
+        }
+        claim.marker = Some(marker);
+        Ok(claim)
+    }
+
+    /// Whether clients are kept out of the buckets.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.marker.is_some()
+    }
+
+    /// Creates the buckets empty. Each gets a new number, so no late row of an earlier attempt reaches it.
+    pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
+        let Self { backups, caller, .. } = self;
+        for name in &self.leftovers {
+            self.check(Some(name)).await?;
+            if let Ok(partial) = backups.control.bucket_here(name) {
+                backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
+                backups.keys.purge(partial.id);
+            }
+        }
+        let mut buckets = Vec::new();
+        for BucketHead { name, definition, columns, fence_floor, strong_fields, indexes } in heads {
+            self.check(Some(&name)).await?;
+            let create = if strong_fields.is_empty() {
+                Command::PutBucket { name: name.clone(), definition }
+            } else {
+                Command::Schema(SchemaCommand::PutMap { name: name.clone(), definition, strong: strong_fields })
+            };
+            backups.control.order(caller, create).await?;
+            for (called, index) in indexes {
+                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: called, index };
+                backups.control.order(caller, Command::Schema(create)).await?;
+            }
+            if let Some(saved) = fence_floor {
+                let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
+                backups.control.order(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
+            }
+            if !columns.is_empty() {
+                backups.control.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+            }
+            buckets.push(backups.control.bucket_view(&name).await?);
+        }
+        Ok(buckets)
+    }
+
+    /// Ends the restore, and lets clients into the buckets that it has filled.
+    pub(super) async fn open(&self, filled: &[Bucket]) -> Result<(), NodeError> {
+        self.check(None).await?;
+        filled.iter().try_for_each(|bucket| self.check_writable(bucket))?;
+        let Some(name) = self.marker.clone() else { return Ok(()) };
+        let what = "finishes the restore".to_owned();
+        self.backups.control.order_in_words(&self.caller, what, Command::RemoveBucket { name }).await.map(drop)
+    }
+
+    /// Fails when the bucket is gone, or the caller has lost its access.
+    pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
+        self.backups.control.recheck(&self.caller)?;
+        self.backups.control.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
+    }
+
+    /// Fails unless this is still the latest attempt, and `bucket` is still closed.
+    async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+        self.backups.control.recheck(&self.caller)?;
+        let Some(marker) = &self.marker else { return Ok(()) };
+        self.backups.control.group.catch_up().await?;
+        let holds = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
+            record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
+        });
+        if holds { Ok(()) } else { Err(superseded()) }
+    }
+}
+
+fn superseded() -> NodeError {
+    NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
+}
+
+/// Plans by the leader's state, once no earlier attempt runs.
+async fn plan(backups: &Backups, marker: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+    let deadline = time::mono() + TAKEOVER_WAIT;
+    loop {
+        backups.control.group.catch_up().await?;
+        let start = backups.control.state().plan_restore(marker, targets).map_err(refused)?;
+        let Start::Again(earlier) = &start else { return Ok(start) };
+        if backups.is_interrupted(earlier) {
+            return Ok(start);
+        }
+        if time::mono() >= deadline {
+            return Err(refused("the same restore is still running; wait for it to finish"));
+        }
+        tokio::time::sleep(TAKEOVER_POLL).await;
+    }
+}

@@ -1,0 +1,35 @@
+//! The alarms of backups and restores.
+
+use crate::backup::Backups;
+use ringfort_proto::control::restore;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_runtime::subsystem::Subsystem;
+
+impl Subsystem for Backups {
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.missing_backup(me).into_iter().chain(self.interrupted_restore()).collect()
+    }
+}
+
+impl Backups {
+    fn missing_backup(&self, me: Subject) -> Option<Finding> {
+        let (dir, why) = self.overdue()?;
+        let cause = format!("It could not make its backup in {}: {why}.", dir.display());
+        let to_do = "Correct that; it tries again every minute. Until then `ringfort backup FILE` makes one by hand.";
+        Some(Finding::new(Code::BackupFailed, me, cause, to_do))
+    }
+
+    fn interrupted_restore(&self) -> Option<Finding> {
+        let (state, me) = (self.control.state(), self.cluster.who.node);
+        let (node, closed) = state
+            .unfinished_restores()
+            .filter(|restore| self.is_interrupted(restore))
+            .filter_map(|restore| Some((restore.attempt?.node, restore.closed)))
+            // The others hear of this node's own only through this alarm.
+            .min_by_key(|(node, _)| *node != me)?;
+        let cause = format!("A restore was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
+        let to_do = "Run the same `ringfort restore` command again, on any machine. To give up, remove those buckets.";
+        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, to_do))
+    }
+}

@@ -1,0 +1,213 @@
+//! Backups that this node makes by itself, in a directory of its own choice. Each node that has one takes its turn, so that one
+//! works for it at a time, and every one of their disks has a copy of the whole cluster.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{fs, io};
+
+use ringfort_config::shared::BACKUPS_INSIDE;
+use tokio::sync::mpsc;
+
+use crate::backup::Backups;
+use crate::backup::{BackupFile, files};
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::backup;
+use ringfort_proto::kv::backup::Schedule;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How often a node looks whether a backup is due.
+const BACKUP_TICK: Duration = Duration::from_secs(60);
+
+const KEEPING: &str = "keeping a backup";
+/// Bytes read at a time.
+const PIECE_BYTES: u64 = 256 * 1024;
+
+fn is_of_the_disk(error: &NodeError) -> bool {
+    // What broke the stream of a backup off comes as "other".
+    matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
+}
+
+impl Backups {
+    /// The backups that lie where this node puts its own, the newest first; none where it makes none by itself.
+    ///
+    /// # Errors
+    /// Where the directory cannot be read.
+    pub async fn list(&self) -> Result<Option<Vec<BackupFile>>, NodeError> {
+        let Some(schedule) = self.schedule() else { return Ok(None) };
+        let read =
+            move || files::list(&schedule.dir).map_err(|source| NodeError::Io { doing: "listing backups", source });
+        let files = worker::block("listing backups", read).await?;
+        Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
+    }
+
+    /// Reads one of them.
+    ///
+    /// # Errors
+    /// Where there is none of this name.
+    pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
+        let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
+        let schedule = self.schedule().ok_or_else(missing)?;
+        // Only what the list has: no name leads anywhere else.
+        let known = backup::time_of(name).is_some() && !name.contains('/');
+        let path = schedule.dir.join(name);
+        let opened = worker::block("opening a backup", move || Ok(known.then(|| File::open(path).ok()).flatten()));
+        let mut file = opened.await?.ok_or_else(missing)?;
+        // Without a majority the audit takes no entry, but that is when a backup is needed most.
+        if self.control.group.catch_up().await.is_ok() {
+            self.control.order_in_words(caller, format!("downloads the backup `{name}`"), Command::Note).await?;
+        } else {
+            tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
+        }
+        let (to, pieces) = mpsc::channel(1);
+        worker::feed("reading a backup", to.clone(), async move {
+            loop {
+                let read = worker::block("reading a backup", move || {
+                    let mut piece = Vec::new();
+                    let read = (&mut file).take(PIECE_BYTES).read_to_end(&mut piece);
+                    read.map(|_| (file, piece)).map_err(|source| NodeError::Io { doing: "reading a backup", source })
+                });
+                let piece;
+                (file, piece) = match read.await {
+                    Ok((_, piece)) if piece.is_empty() => return,
+                    Ok(read) => read,
+                    Err(error) => {
+                        let _gone = to.send(Err(io::Error::other(error))).await;
+                        return;
+                    }
+                };
+                if to.send(Ok(piece.into())).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(pieces)
+    }
+
+    /// Makes them when they are due, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut settings = self.configuration.watch();
+        while !self.stopping.has_begun() {
+            let schedule = settings.borrow_and_update().backups.clone();
+            *self.failed.lock() = None;
+            [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
+            let mut tries = 0;
+            loop {
+                if let Some(schedule) = &schedule {
+                    self.take_turn(schedule, &mut tries).await;
+                }
+                tokio::select! {
+                 () = self.stopping.begun() => return,
+                 _other = async { settings.wait_for(|settings| settings.backups != schedule).await.is_ok() } => break,
+                 () = tokio::time::sleep(BACKUP_TICK), if schedule.is_some() => {}
+                }
+            }
+        }
+    }
+
+    pub(super) fn schedule(&self) -> Option<Schedule> {
+        self.configuration.now().backups.clone()
+    }
+
+    /// When this machine's next backup is due, given the times of those that it has.
+    pub(super) fn next_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
+        let state = self.control.state();
+        // The first node begins at once, and the others wait for their turns.
+        let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
+        let place = members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64;
+        let waited_ms = time::steady_ms().0.saturating_sub(self.scheduled_ms.load(Ordering::Relaxed));
+        let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(waited_ms) };
+        let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
+        schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
+    }
+
+    async fn take_turn(&self, schedule: &Schedule, tries: &mut u32) {
+        let failed = self.back_up_if_due(schedule).await.err();
+        *tries = if failed.is_some() { *tries + 1 } else { 0 };
+        // Machines that all start at once do not answer each other yet; a wrong directory is wrong at once.
+        let failed = failed.filter(|error| *tries > 1 || is_of_the_disk(error)).map(|error| error.to_string());
+        if let Some(why) = &failed {
+            tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
+        }
+        *self.failed.lock() = failed;
+    }
+
+    /// Why this node has no good backup of late, where it should have one.
+    pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
+        let (Backups { failed, good_ms, .. }, schedule) = (self, self.schedule()?);
+        let failed = failed.lock().clone();
+        let (good_ms, now_ms) = (good_ms.load(Ordering::Relaxed), time::steady_ms().0);
+        let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
+        let why = failed.or_else(|| schedule.is_too_old(good_ms, now_ms).then(too_old))?;
+        Some((schedule.dir.clone(), why))
+    }
+
+    async fn back_up_if_due(&self, schedule: &Schedule) -> Result<(), NodeError> {
+        let failed = |source| NodeError::Io { doing: KEEPING, source };
+        let (state, who) = (self.control.state(), self.cluster.who.clone());
+        let (dir, owner) = (schedule.dir.clone(), who.clone());
+        let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
+        let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
+        let (now_ms, steady_ms) = (time::wall_ms(), time::steady_ms().0);
+        // No file is made, and it counts as overdue: other buckets may take writes meanwhile.
+        if state.is_being_restored() {
+            return Ok(());
+        }
+        // This cluster may wait for its restore. The newest file must then stay the one to restore.
+        let is_empty = state.visible_buckets().next().is_none() && state.tasks.all.is_empty();
+        if is_empty && count > own.len() {
+            self.good_ms.store(steady_ms, Ordering::Relaxed);
+            return Ok(());
+        }
+        if self.next_ms(schedule, own, now_ms) > now_ms {
+            return Ok(());
+        }
+        let name = backup::name_of(&who.name, now_ms);
+        // Always the same one, so that tries that fail do not fill the disk.
+        let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
+        let file = match self.write_backup(&schedule.dir, &part).await {
+            Ok(file) => file,
+            Err(error) => {
+                // Its room is for others; where that fails too, the next try writes over it.
+                let _left = worker::block(KEEPING, move || fs::remove_file(part).map_err(failed)).await;
+                return Err(error);
+            }
+        };
+        let schedule = schedule.clone();
+        worker::block(KEEPING, move || {
+            file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, now_ms)).map_err(failed)
+        })
+        .await?;
+        self.good_ms.store(steady_ms, Ordering::Relaxed);
+        tracing::info!(name, "a backup was made");
+        Ok(())
+    }
+
+    pub(super) fn is_inside(&self, dir: &Path) -> bool {
+        dir == self.disk.dir().join(BACKUPS_INSIDE)
+    }
+
+    /// Writes a backup into a file. It is begun only where there is a place for it.
+    async fn write_backup(&self, dir: &Path, part: &Path) -> Result<File, NodeError> {
+        let failed = |source| NodeError::Io { doing: KEEPING, source };
+        let (is_inside, part) = (self.is_inside(dir), part.to_owned());
+        let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
+        let mut pieces = self.make(&Caller::local()).await?;
+        while let Some(piece) = pieces.recv().await {
+            let piece = piece.map_err(failed)?;
+            if is_inside {
+                // A backup must not take the room that the data needs.
+                self.disk.check_space()?;
+            }
+            file = worker::block(KEEPING, move || file.write_all(&piece).map(|()| file).map_err(failed)).await?;
+        }
+        Ok(file)
+    }
+}

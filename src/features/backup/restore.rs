@@ -1,0 +1,482 @@
+//! Restores: a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
+//! anything is changed, and nothing that is there is replaced. Clients get 503 until all values are back.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Seek;
+use std::sync::Arc;
+
+use serde::Serialize;
+use tokio::sync::mpsc;
+
+use crate::backup::Backups;
+use crate::backup::claim::Claim;
+use crate::backup::format::{Access, BucketHead, FORMAT, Head, Line, Part, Reader};
+use crate::backup::refused;
+use crate::fleets::manage::{self, SavedFleet};
+use crate::import::storing::{Progress, Storing};
+use crate::import::{ImportProgress, ImportReport, RowError, exported};
+use ringfort_base::time;
+use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::control::{Bucket, Command, Refused, restore};
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::log::sink;
+use ringfort_proto::register::floor_after_restore;
+use ringfort_proto::register::refused_bucket;
+use ringfort_proto::sources::definition::Document;
+use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::tasks::state::FENCE_JUMP;
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
+const LOST_JUMPS_MAX: u64 = 256;
+
+const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
+
+/// What is wanted of a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Only this bucket; none: everything, into a new cluster.
+    pub bucket: Option<String>,
+    /// What it is called here; none: as it was.
+    pub called: Option<String>,
+}
+
+/// What a restore did.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct RestoreReport {
+    /// When the backup was begun.
+    pub made: String,
+    pub buckets: Vec<String>,
+    /// Values that are stored and on disk.
+    pub stored: u64,
+    /// Values whose lifetime was over.
+    pub expired: u64,
+    pub users: u64,
+    pub tokens: u64,
+    /// Users, tokens, tasks and documents of a name that was taken already, and settings that stay as they are here.
+    pub kept: Vec<String>,
+    /// What the operator has to add.
+    pub notes: Vec<String>,
+}
+
+impl RestoreReport {
+    fn note_removed(&mut self, what: &str, address: &str) {
+        let names = ringfort_base::redact::removed_parameters(address).join("`, `");
+        if !names.is_empty() {
+            self.notes
+                .push(format!("the address of {what} lacks the secret `{names}`; set it again before you resume it"));
+        }
+    }
+}
+
+/// A backup that was checked and can be restored here.
+pub struct Restore {
+    backups: Arc<Backups>,
+    caller: Caller,
+    file: File,
+    options: RestoreOptions,
+    contents: Contents,
+    place: Permit,
+    claim: Claim,
+}
+
+/// What is in a backup.
+#[derive(Debug, Default)]
+struct Contents {
+    head: Option<Head>,
+    access: Access,
+    buckets: Vec<BucketHead>,
+    /// Values of the buckets that are wanted.
+    rows: u64,
+    has_undelivered: bool,
+    fleets: Vec<SavedFleet>,
+}
+
+impl RestoreOptions {
+    fn check(&self) -> Result<(), NodeError> {
+        let Some(called) = &self.called else { return Ok(()) };
+        if self.bucket.is_none() {
+            return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
+        }
+        if restore::is_marker(called) {
+            return Err(refused("this name is reserved for restores"));
+        }
+        check_bucket_name(called).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))
+    }
+
+    fn wants(&self, bucket: &str) -> bool {
+        // Release 0.2.0 saves the record of an unfinished restore like any bucket.
+        !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+    }
+
+    /// What a bucket is called here.
+    fn name_of(&self, bucket: &str) -> String {
+        self.called.clone().unwrap_or_else(|| bucket.to_owned())
+    }
+}
+
+impl Contents {
+    fn made(&self) -> String {
+        self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
+    }
+
+    /// A jump takes fences ahead of the clock, which then no longer lifts a restore above earlier ones. So the saved fences run on
+    /// with the clock. A whole restore also passes what the lost cluster may have added since.
+    fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
+        let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
+        let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
+        self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
+        // A register that is created again begins above the highest removed one.
+        let highest = self.buckets.iter().filter_map(|head| head.fence_floor).max().unwrap_or(0);
+        let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
+        for floor in self.buckets.iter_mut().filter_map(|head| head.fence_floor.as_mut()) {
+            *floor = if is_whole { above_all } else { advance(*floor) };
+        }
+    }
+
+    /// The buckets that are wanted, under their names here.
+    fn wanted(&self, options: &RestoreOptions) -> Vec<BucketHead> {
+        let wanted = self.buckets.iter().filter(|head| options.wants(&head.name));
+        wanted.map(|head| BucketHead { name: options.name_of(&head.name), ..head.clone() }).collect()
+    }
+
+    /// Reads a file to its last line.
+    fn of(mut file: &File, options: &RestoreOptions) -> Result<Self, NodeError> {
+        file.rewind().map_err(refused)?;
+        let (mut reader, mut contents, mut is_wanted) = (Reader::open(file).map_err(refused)?, Self::default(), false);
+        let now_ms = time::wall_ms();
+        loop {
+            let number = reader.number() + 1;
+            let line = reader.next_line().map_err(|wrong| match number {
+                1 => refused(format!("this is no backup of ringfort ({wrong})")),
+                _ => refused(wrong),
+            })?;
+            match line {
+                None => return Ok(contents),
+                Some(Line::Value(text)) => {
+                    exported::read(text, now_ms).map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
+                    contents.rows += u64::from(is_wanted);
+                }
+                Some(Line::Part(part)) => match *part {
+                    Part::Backup(head) if head.format > FORMAT => {
+                        let what = format!("release {} made this backup, and this one cannot read it", head.release);
+                        return Err(refused(format!("{what}; update this cluster first")));
+                    }
+                    Part::Backup(head) => contents.head = Some(head),
+                    Part::Access(access) => contents.access = access,
+                    Part::Bucket(bucket) => {
+                        is_wanted = options.wants(&bucket.name);
+                        contents.buckets.push(bucket);
+                    }
+                    Part::Fleet(fleet) => contents.fleets.push(fleet),
+                    Part::Undelivered(_) => contents.has_undelivered = true,
+                    Part::Version(_) | Part::Refused { .. } | Part::End(_) => {}
+                },
+            }
+        }
+    }
+}
+
+impl Backups {
+    /// Takes a backup in, checks it, and closes its buckets.
+    ///
+    /// # Errors
+    /// [`NodeError`]: nothing was changed.
+    pub async fn begin_restore(
+        self: &Arc<Self>,
+        caller: &Caller,
+        options: RestoreOptions,
+        body: Pieces,
+    ) -> Result<Restore, NodeError> {
+        options.check()?;
+        drop(self.permits.long_job()?);
+        let file = self.disk.take_in(body).await;
+        self.control.recheck(caller)?;
+        let file = file?;
+        let place = self.permits.long_job()?;
+        let wanted = options.clone();
+        let read = worker::block("reading a backup", move || Contents::of(&file, &wanted).map(|read| (file, read)));
+        let (file, contents) = read.await?;
+        let wanted = contents.wanted(&options);
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()) {
+            let saved = restore::quoted(contents.buckets.iter().map(|head| &head.name));
+            return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
+        }
+        if options.bucket.is_none() {
+            let fits = manage::check_restore(&self.control.state(), &contents.fleets);
+            fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
+            self.control.require_level(caller, Level::TWO).await?;
+        }
+        let marker = restore::marker_of(options.called.as_deref().or(options.bucket.as_deref()));
+        let what = format!("restores a backup of {}", contents.made());
+        let claim = Claim::take(self, caller, what, marker, wanted.into_iter().map(|head| head.name).collect()).await?;
+        Ok(Restore { backups: Arc::clone(self), caller: caller.clone(), file, options, contents, place, claim })
+    }
+}
+
+impl Restore {
+    /// Puts everything in place, and returns when it is on disk. It stops when the receiver of `to` is gone.
+    ///
+    /// # Errors
+    /// [`NodeError::RestoreStopped`]: the buckets stay closed. [`NodeError::RestoreIncomplete`]: they are open, but lack rows.
+    pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
+        let (report, rows) = self.fill(to).await.map_err(|error| {
+            // The line of a row means nothing to the reader of a restore.
+            let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
+            NodeError::RestoreStopped(error)
+        })?;
+        if rows.rejected == 0 {
+            return Ok(report);
+        }
+        let named = rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}"));
+        Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
+    }
+
+    async fn fill(self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
+        let Self { backups, caller, file, options, mut contents, place, claim } = self;
+        let is_whole = options.bucket.is_none();
+        contents.advance_fences(backups.cluster.time_ms(), is_whole);
+        let heads = contents.wanted(&options);
+        let names = heads.iter().map(|head| head.name.clone()).collect();
+        let mut report = RestoreReport { made: contents.made(), buckets: names, ..RestoreReport::default() };
+        let tasks = std::mem::take(&mut contents.access.tasks);
+        let sources = std::mem::take(&mut contents.access.sources);
+        let sinks = std::mem::take(&mut contents.access.sinks);
+        let settings = std::mem::take(&mut contents.access.settings);
+        if is_whole {
+            backups.control.order(&caller, Command::RaiseFloors { at_ms: backups.cluster.time_ms() }).await?;
+        }
+        // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
+        // buckets that are half full.
+        let mut access = is_whole.then_some((contents.access, contents.fleets));
+        if let Some(access) = access.take_if(|_| claim.is_exclusive()) {
+            backups.restore_access(&caller, access, &mut report).await?;
+        }
+        let file = if is_whole { backups.restore_documents(&caller, file, &mut report).await? } else { file };
+        let buckets = claim.create(heads).await?;
+        let (claim, progress) = (Arc::new(claim), Progress::new(to, contents.rows));
+        let stored = worker::block("restoring a backup", {
+            // The attempt lasts as long as this thread, also when the request is gone.
+            let (backups, claim, buckets) = (Arc::clone(&backups), Arc::clone(&claim), buckets.clone());
+            move || {
+                let _place = place;
+                Ok((store(&backups, &claim, &file, &options, buckets, progress)?, file))
+            }
+        });
+        let (stored, file) = stored.await?;
+        (report.stored, report.expired) = (stored.stored + stored.unchanged, stored.expired);
+        if let Some(access) = access {
+            backups.restore_access(&caller, access, &mut report).await?;
+        }
+        // After the values, so that jobs do not fail for as long as the restore takes.
+        for (name, task) in if is_whole { tasks } else { Default::default() } {
+            if backups.control.state().tasks.all.contains_key(&name) {
+                report.kept.push(format!("task {name}"));
+            }
+            backups.control.recheck(&caller)?;
+            if backups.control.state().source(&name).is_err() {
+                backups.tasks.restore(&caller, &name, &task).await?;
+            }
+        }
+        for (name, source) in if is_whole { sources } else { Default::default() } {
+            backups.restore_source(&caller, name, &source, &mut report).await?;
+        }
+        if is_whole {
+            backups.restore_sinks(&caller, sinks, contents.has_undelivered.then_some(file), &mut report).await?;
+            report.kept.extend(backups.configuration.restore(&caller, &settings).await?);
+        }
+        claim.open(&buckets).await?;
+        Ok((report, stored))
+    }
+
+    /// The same where nobody wants to hear of it on the way.
+    ///
+    /// # Errors
+    /// As [`Restore::run`].
+    pub async fn finish(self) -> Result<RestoreReport, NodeError> {
+        let (to, mut told) = mpsc::channel(1);
+        let listen = async { while told.recv().await.is_some() {} };
+        tokio::join!(self.run(to), listen).0
+    }
+}
+
+impl Backups {
+    /// Reads the versions one by one, because all bodies together may be large.
+    async fn restore_documents(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut file: File,
+        report: &mut RestoreReport,
+    ) -> Result<File, NodeError> {
+        let (backups, caller, runtime) = (Arc::clone(self), caller.clone(), tokio::runtime::Handle::current());
+        let read = worker::block("restoring documents", move || {
+            file.rewind().map_err(refused)?;
+            let (mut reader, mut kept) = (Reader::open(&file).map_err(refused)?, Vec::new());
+            let mut last_numbers = BTreeMap::new();
+            while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
+                let Part::Version(saved) = *part else { continue };
+                let named = format!("document {}", saved.document);
+                let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
+                backups.control.recheck(&caller)?;
+                let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
+                if !kept.contains(&named) && !runtime.block_on(restore)? {
+                    kept.push(named);
+                }
+            }
+            drop(reader);
+            Ok((file, kept))
+        });
+        let (file, kept) = read.await?;
+        report.kept.extend(kept);
+        Ok(file)
+    }
+
+    /// It comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    async fn restore_source(
+        &self,
+        caller: &Caller,
+        name: String,
+        saved: &Document,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        self.control.recheck(caller)?;
+        if self.control.state().tasks.all.contains_key(&name) {
+            report.kept.push(format!("source {name}"));
+            return Ok(());
+        }
+        report.note_removed(&format!("source {name}"), &saved.from);
+        let (definition, task) = (saved.parse()?, saved.task(&name)?);
+        let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
+        self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
+    }
+
+    async fn restore_sinks(
+        &self,
+        caller: &Caller,
+        sinks: BTreeMap<String, sink::Document>,
+        file: Option<File>,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        let mut restored = Vec::new();
+        for (name, saved) in sinks {
+            self.control.recheck(caller)?;
+            if self.control.state().sink(&name).is_ok() {
+                report.kept.push(format!("sink {name}"));
+            } else {
+                report.note_removed(&format!("sink {name}"), &saved.to);
+                self.sinks.restore(caller, name.clone(), saved).await?;
+                restored.push(name);
+            }
+        }
+        let Some(mut file) = file else { return Ok(()) };
+        let (sinks, runtime) = (Arc::clone(&self.sinks), tokio::runtime::Handle::current());
+        worker::block("restoring undelivered changes", move || {
+            file.rewind().map_err(refused)?;
+            let (mut reader, mut page, mut bytes) = (Reader::open(&file).map_err(refused)?, Vec::new(), 0);
+            while let Some(line) = reader.next_line().map_err(refused)? {
+                if let Line::Part(part) = line
+                    && let Part::Undelivered(change) = *part
+                    && restored.contains(&change.sink)
+                {
+                    bytes += change.entry.len();
+                    page.push(change);
+                }
+                if bytes > UNDELIVERED_BYTES_AT_ONCE {
+                    bytes = 0;
+                    runtime.block_on(sinks.restore_changes(std::mem::take(&mut page)))?;
+                }
+            }
+            runtime.block_on(sinks.restore_changes(page))
+        })
+        .await
+    }
+
+    /// Users and tokens of a name that is taken stay as they are here: whoever restores must not lose the way in.
+    async fn restore_access(
+        &self,
+        caller: &Caller,
+        (access, fleets): (Access, Vec<SavedFleet>),
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        report.kept.extend(manage::restore(&self.control, caller, &fleets).await?);
+        let here = self.control.state();
+        for (name, user) in access.users {
+            self.control.recheck(caller)?;
+            match here.users.get(&name) {
+                // An earlier attempt has brought it back.
+                Some(known) if *known == user => report.users += 1,
+                Some(_) => report.kept.push(format!("user {name}")),
+                None => {
+                    self.control.order(caller, Command::PutUser { name, user }).await?;
+                    report.users += 1;
+                }
+            }
+        }
+        for token in access.tokens {
+            self.control.recheck(caller)?;
+            match here.tokens.values().find(|known| known.name == token.name) {
+                Some(known) if *known == token => report.tokens += 1,
+                Some(_) => report.kept.push(format!("token {}", token.name)),
+                None => {
+                    self.control.order(caller, Command::AddToken(token)).await?;
+                    report.tokens += 1;
+                }
+            }
+        }
+        if here.layout_commit != access.layout_commit {
+            self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The second reading: values into their buckets, which come in the order of the file.
+fn store(
+    backups: &Backups,
+    claim: &Claim,
+    mut file: &File,
+    options: &RestoreOptions,
+    mut buckets: Vec<Bucket>,
+    progress: Progress,
+) -> Result<ImportReport, NodeError> {
+    file.rewind().map_err(refused)?;
+    // Each value has its own lifetime. One that is older than its bucket's `ttl` has none, and gets none.
+    buckets.iter_mut().for_each(|bucket| bucket.definition.ttl_ms = None);
+    let Some(first) = buckets.first().cloned() else { return Ok(ImportReport::default()) };
+    let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+    let mut storing = Storing::new(backups.keys.clone(), first, existing, ImportReport::default(), progress);
+    let (mut reader, mut buckets, mut current) =
+        (Reader::open(file).map_err(refused)?, buckets.iter(), None::<&Bucket>);
+    let mut name = String::new();
+    loop {
+        let number = reader.number() + 1;
+        let Some(line) = reader.next_line().map_err(refused)? else { return storing.finish() };
+        match line {
+            Line::Value(text) => {
+                let Some(bucket) = current else { continue };
+                claim.check_writable(bucket)?;
+                let (entry, _) = exported::read(text, time::wall_ms()).map_err(|(_, wrong)| refused(wrong))?;
+                storing.restored(number, &name, entry)?;
+            }
+            Line::Part(part) => {
+                if let (Part::Refused { .. }, Some(register)) = (&*part, current) {
+                    let refused = backups.control.state().buckets.get(&refused_bucket(register.id)).cloned();
+                    storing.turn_to(refused.ok_or(NodeError::Unknown)?)?;
+                }
+                let Part::Bucket(head) = *part else { continue };
+                current = if options.wants(&head.name) { buckets.next() } else { None };
+                if let Some(bucket) = current {
+                    storing.turn_to(bucket.clone())?;
+                    name = head.name;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The automatic backups of all machines, and a trial of their directory.
+
+use std::fs;
+
+use serde::{Deserialize, Serialize};
+
+use super::{BackupFile, Backups, files};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::kv::backup::{self, Schedule};
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::worker;
+use ringfort_store::space;
+
+/// Files that one machine lists to the others.
+const LISTED_MAX: usize = 100;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineBackups {
+    pub machine: String,
+    /// Where its console is.
+    pub url: Option<String>,
+    /// `None`: it makes no backups.
+    pub dir: Option<String>,
+    pub next: Option<String>,
+    pub failure: Option<String>,
+    /// Those that it made, the newest first.
+    pub backups: Vec<BackupFile>,
+}
+
+impl Backups {
+    pub async fn of_all_machines(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
+        let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.of_this_machine()).await;
+        all.sort_by(|one, other| one.machine.cmp(&other.machine));
+        (all, unanswered)
+    }
+
+    pub async fn of_this_machine(&self) -> MachineBackups {
+        let who = self.cluster.who.clone();
+        let url = self.control.state().member(who.node).and_then(|member| member.url.clone());
+        let mut view = MachineBackups { machine: who.name.clone(), url, ..MachineBackups::default() };
+        let Some(schedule) = self.schedule() else { return view };
+        let dir = schedule.dir.clone();
+        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own(&dir, &who)?, all))));
+        view.dir = Some(schedule.dir.display().to_string());
+        view.failure = self.overdue().map(|(_, why)| why);
+        match worker::block("listing backups", list)
+            .await
+            .map_err(|error| error.to_string())
+            .and_then(|it| it.map_err(|error| error.to_string()))
+        {
+            Ok((own, all)) => {
+                // Several machines may share one directory.
+                let its = all.into_iter().filter(|(at_ms, file)| file.name == backup::name_of(&view.machine, *at_ms));
+                view.backups = its.map(|(_, file)| file).take(LISTED_MAX).collect();
+                view.next = Some(time::rfc3339(self.next_ms(&schedule, own, time::wall_ms())));
+            }
+            Err(why) => view.failure = Some(why),
+        }
+        view
+    }
+
+    /// Writes and removes a small file.
+    pub async fn try_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
+        let (is_inside, path) = (self.is_inside(&dir), dir.join(format!("ringfort-{}.test", self.cluster.who.name)));
+        let shown = dir.display().to_string();
+        let write = move || {
+            let synced = files::create(&path, is_inside).and_then(|file| file.sync_all());
+            Ok(synced.and_then(|()| fs::remove_file(&path)).and_then(|()| space::look(&dir)))
+        };
+        let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
+        let free_mib = space.map_err(|error| format!("it cannot write in {shown}: {error}"))?.free >> 20;
+        Ok(format!("it can write in {shown}, where {free_mib} MiB are free"))
+    }
+}

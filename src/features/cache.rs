@@ -1,0 +1,287 @@
+//! The cache service gives results while their sources are unchanged, and one ticket at a time for a missing one.
+//! [`ringfort_proto::cache`] has the rules, [`leases`] lets the other callers wait, and [`drops`] ends tickets.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::future::{try_join, try_join_all};
+use parking_lot::Mutex;
+use ringfort_proto::access::fleet::Target;
+use ringfort_proto::kv::bucket::Kind;
+use tokio::sync::Notify;
+
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::codec::Blob;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::requests::{Receipt, WriteOptions};
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::cache::{Ask, Job, LastDrop, Leases, SOURCES_MAX, State, Ticket};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::{Action, coding};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+
+mod drops;
+mod leases;
+
+/// Keeps computed results in ordinary buckets.
+pub struct Cache {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    leases: Mutex<Leases>,
+    /// Jobs share these signals.
+    released: [Notify; 32],
+    lines: Mutex<BTreeMap<Job, Arc<leases::Line>>>,
+    hits: AtomicU64,
+    tickets: AtomicU64,
+    outdated: AtomicU64,
+}
+
+/// A result and its sources, all of which the caller reaches.
+pub struct Question {
+    bucket: String,
+    id: Key,
+    place: IndexKey,
+    /// Sorted, so that their order in a request does not matter.
+    sources: Vec<(String, Vec<u8>)>,
+    may_compute: bool,
+}
+
+impl Question {
+    fn job(&self, basis: Basis) -> Job {
+        basis.state.job(&self.place, basis.last_drop.unwrap_or_default())
+    }
+}
+
+/// What a computation starts from. Its result is stored only while this holds.
+#[derive(Clone, Copy)]
+pub struct Basis {
+    state: State,
+    last_drop: Option<LastDrop>,
+}
+
+/// A result as it is served.
+pub struct Found {
+    pub content_type: String,
+    pub coding: String,
+    pub body: Blob,
+}
+
+pub enum Lookup {
+    /// With its ETag.
+    Hit(Found, String),
+    /// With a ticket, if the caller may write.
+    Miss(Option<String>),
+    /// Another caller has the ticket.
+    Computing(Job),
+}
+
+fn bad_source(reason: String) -> NodeError {
+    NodeError::OutOfRange { field: "of", reason }
+}
+
+impl Cache {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            leases: Default::default(),
+            released: Default::default(),
+            lines: Default::default(),
+            hits: Default::default(),
+            tickets: Default::default(),
+            outdated: Default::default(),
+        }
+    }
+
+    /// # Errors
+    /// A source is out of the caller's reach, there are too many, there is no such bucket, or an update is not finished.
+    pub async fn question(
+        &self,
+        caller: &Caller,
+        (bucket, id): (String, Key),
+        mut sources: Vec<(String, Vec<u8>)>,
+    ) -> Result<Question, NodeError> {
+        sources.sort();
+        sources.dedup();
+        if sources.len() > SOURCES_MAX {
+            return Err(bad_source(format!("a result has at most {SOURCES_MAX} sources")));
+        }
+        if sources.iter().any(|(of, key)| *of == bucket && key == id.as_bytes()) {
+            return Err(bad_source("a result cannot be its own source; keep results in another bucket".to_owned()));
+        }
+        if !sources.iter().all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key))) {
+            return Err(caller.out_of_reach("a source of this result is outside"));
+        }
+        let kind = self.control.view_with(&bucket).await?.named(&bucket)?.definition.kind;
+        if matches!(kind, Kind::Map | Kind::Register) {
+            let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
+            return Err(NodeError::Unsuitable(why));
+        }
+        let place = self.place(&bucket, &id).await?;
+        Box::pin(self.control.require_level(caller, Level::ONE)).await?;
+        let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
+        if may_compute {
+            Box::pin(self.start_drops(caller)).await;
+        }
+        Ok(Question { may_compute, bucket, id, place, sources })
+    }
+
+    /// The question that a ticket was given for, and its basis then.
+    ///
+    /// # Errors
+    /// As [`Self::question`]; it is no ticket for this result.
+    pub async fn redeem(
+        &self,
+        caller: &Caller,
+        (bucket, id): (String, Key),
+        ticket: &str,
+    ) -> Result<(Question, Basis), NodeError> {
+        let place = self.place(&bucket, &id).await?;
+        let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &place) else {
+            let reason = "this cluster did not give it for this result; a GET that misses gives one".to_owned();
+            return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
+        };
+        Ok((self.question(caller, (bucket, id), sources).await?, Basis { state, last_drop }))
+    }
+
+    fn secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
+        Ok(self.control.state().birth.as_ref().ok_or(NodeError::Busy)?.context_secret())
+    }
+
+    async fn place(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
+        Ok(IndexKey::new(self.control.view_with(bucket).await?.named(bucket)?.id, key))
+    }
+
+    async fn state(&self, question: &Question) -> Result<State, NodeError> {
+        let reads = question.sources.iter().map(|(bucket, key)| async move {
+            let place = self.place(bucket, &Key::new(key.clone())?).await?;
+            let object = self.keys.read_place(&place, None).await?;
+            let mut parts = vec![(place.clone(), object)];
+            if let Some((_, strong)) = self.control.state().strong_fields(place.bucket()) {
+                let place = IndexKey::new(strong.id, &Key::new(key.clone())?);
+                parts.push((place.clone(), self.keys.read_place(&place, None).await?));
+            }
+            Ok::<_, NodeError>(parts)
+        });
+        let sources = try_join_all(reads).await?.concat();
+        Ok(State::of(sources.iter().map(|(place, object)| (place, object.as_deref())), time::wall_ms()))
+    }
+
+    /// The hit, or else the basis for a computation.
+    async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
+        let (state, stored) =
+            Box::pin(try_join(self.state(question), self.keys.read_place(&question.place, None))).await?;
+        let (stored, now_ms) = (stored.unwrap_or_default(), time::wall_ms());
+        let hit = stored.siblings.iter().find_map(|sibling| {
+            let (marked, body) = sibling.live(now_ms)?;
+            let found = Found {
+                content_type: state.unmark(marked)?.to_owned(),
+                coding: sibling.coding().to_owned(),
+                body: body.clone(),
+            };
+            Some(Lookup::Hit(found, stored.etag(now_ms)))
+        });
+        self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
+        Ok(match hit {
+            Some(hit) => ControlFlow::Break(hit),
+            None => ControlFlow::Continue(Basis { state, last_drop: Box::pin(self.last_drop(question)).await? }),
+        })
+    }
+
+    /// Answers without waiting for a computation.
+    ///
+    /// # Errors
+    /// Of a read.
+    pub async fn look_up(&self, question: &Question) -> Result<Lookup, NodeError> {
+        let job = match self.read(question).await? {
+            ControlFlow::Break(hit) => return Ok(hit),
+            ControlFlow::Continue(basis) => question.job(basis),
+        };
+        if !self.ask(question, job, if question.may_compute { Ask::Take } else { Ask::Look }).await? {
+            return Ok(Lookup::Computing(job));
+        }
+        // The lease is also free when its holder has stored the result since the first read.
+        let again = self.read(question).await;
+        let is_unchanged = matches!(&again, Ok(ControlFlow::Continue(basis)) if question.job(*basis) == job);
+        if question.may_compute && !is_unchanged {
+            self.release(question, job).await;
+        }
+        Ok(match again? {
+            ControlFlow::Break(hit) => hit,
+            ControlFlow::Continue(_) if !question.may_compute => Lookup::Miss(None),
+            ControlFlow::Continue(basis) => {
+                // Only one more try, or sources that change all the time would keep this caller here.
+                let job = question.job(basis);
+                if !is_unchanged && !self.ask(question, job, Ask::Take).await? {
+                    return Ok(Lookup::Computing(job));
+                }
+                self.tickets.fetch_add(1, Ordering::Relaxed);
+                let ticket =
+                    Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
+                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.place)))
+            }
+        })
+    }
+
+    /// Stores the result of a ticket. None if its sources have changed, or it was dropped.
+    ///
+    /// # Errors
+    /// Of a read or a write.
+    pub async fn store(
+        &self,
+        (question, basis): (Question, Basis),
+        found: Found,
+        ttl_ms: Option<u64>,
+    ) -> Result<Option<Receipt>, NodeError> {
+        let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
+            .map_err(|bad| NodeError::OutOfRange { field: "Content-Encoding", reason: bad.to_string() })?;
+        let store = async {
+            if self.state(&question).await? != basis.state || self.was_dropped(&question, basis).await? {
+                return Ok(None);
+            }
+            let action = Action::Put { content_type, body: found.body, ttl_ms: None };
+            let options = WriteOptions { ttl_ms, ..WriteOptions::default() };
+            let stored = self.keys.put(&question.bucket, question.id.clone(), action, options).await;
+            if self.undo_if_dropped(&question, basis).await? { Ok(None) } else { stored.map(Some) }
+        };
+        let stored = Box::pin(store).await;
+        self.outdated.fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
+        self.release(&question, question.job(basis)).await;
+        stored
+    }
+
+    /// Lets the next caller compute.
+    pub async fn give_back(&self, (question, basis): (Question, Basis)) {
+        self.release(&question, question.job(basis)).await;
+    }
+}
+
+impl Subsystem for Cache {
+    fn gauges(&self) -> Vec<Gauge> {
+        let waiting = self.lines.lock().values().map(|line| Arc::strong_count(line) as u64 - 1).sum();
+        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        vec![
+            Gauge { name: "ringfort_cache_waiting", help: "Callers that wait for another's result.", value: waiting },
+            total("ringfort_cache_hits_total", "Cached results that were served.", &self.hits),
+            total("ringfort_cache_tickets_total", "Callers that were asked to compute.", &self.tickets),
+            total(
+                "ringfort_cache_outdated_total",
+                "Results that were refused because a source had changed or they were dropped.",
+                &self.outdated,
+            ),
+        ]
+    }
+}

@@ -1,0 +1,123 @@
+//! The first live owner of a result keeps the lease of its computation. The callers of one node wait in a line, of which
+//! only the first asks that owner.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Cache, Lookup, Question};
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::cache::{Ask, Job};
+use ringfort_proto::message::{Request, Response};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+/// How long an owner holds [`Ask::Await`]. The caller then looks for changed sources and for a lease that is over.
+const AWAIT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Line {
+    first: tokio::sync::Mutex<()>,
+    /// The job is done or outdated.
+    over: Notify,
+}
+
+/// A place in a line. The last one takes the line away.
+struct InLine<'c> {
+    cache: &'c Cache,
+    job: Job,
+    line: Arc<Line>,
+}
+
+impl Drop for InLine<'_> {
+    fn drop(&mut self) {
+        let mut lines = self.cache.lines.lock();
+        // Under the lock, so that the last of several that end together sees itself as the last.
+        drop(std::mem::take(&mut self.line));
+        if lines.get(&self.job).is_some_and(|line| Arc::strong_count(line) == 1) {
+            lines.remove(&self.job);
+        }
+    }
+}
+
+impl Cache {
+    /// As the owner of a lease. Returns whether it was free.
+    pub async fn answer(&self, job: Job, ask: Ask) -> bool {
+        let signal = self.released.get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
+        let released = signal.map(Notify::notified);
+        let is_free = self.leases.lock().ask(job, ask, now_ms());
+        match (ask, signal.zip(released)) {
+            (Ask::Release, Some((signal, _))) => signal.notify_waiters(),
+            (Ask::Await, Some((_, released))) if !is_free => drop(timeout(AWAIT, released).await),
+            _ => {}
+        }
+        is_free
+    }
+
+    /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may be computed twice.
+    pub(super) async fn ask(&self, question: &Question, job: Job, ask: Ask) -> Result<bool, NodeError> {
+        for owner in self.cluster.live_owners(&question.place) {
+            if owner == self.cluster.who.node {
+                return Ok(self.answer(job, ask).await);
+            }
+            let answer = self.cluster.request(owner, Request::Lease { job, ask }, AWAIT + ANSWER_BUDGET).await;
+            if let Some(Response::Lease(is_free)) = answer {
+                return Ok(is_free);
+            }
+        }
+        Err(NodeError::TooFewOwners { answered: 0, need: 1 })
+    }
+
+    pub(super) async fn release(&self, question: &Question, job: Job) {
+        let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
+    }
+
+    /// Waits for the result of a job, or for the turn to compute it. After `wait` it is still [`Lookup::Computing`].
+    ///
+    /// # Errors
+    /// Of a read.
+    pub async fn wait(&self, question: &Question, mut job: Job, wait: Duration) -> Result<Lookup, NodeError> {
+        let until = Instant::now() + wait;
+        loop {
+            let line = Arc::clone(self.lines.lock().entry(job).or_default());
+            let place = InLine { cache: self, job, line };
+            let first = tokio::select! {
+                first = place.line.first.lock() => Some(first),
+                () = place.line.over.notified() => None,
+                () = tokio::time::sleep_until(until) => return Ok(Lookup::Computing(job)),
+            };
+            let lookup = match first {
+                Some(_first) => self.wait_as_first(question, &place, until).await?,
+                None => self.look_up(question).await?,
+            };
+            match lookup {
+                Lookup::Computing(next) if Instant::now() < until => job = next,
+                Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(_) => return Ok(lookup),
+            }
+        }
+    }
+
+    async fn wait_as_first(
+        &self,
+        question: &Question,
+        place: &InLine<'_>,
+        until: Instant,
+    ) -> Result<Lookup, NodeError> {
+        loop {
+            let Ok(asked) = timeout_at(until, self.ask(question, place.job, Ask::Await)).await else {
+                return Ok(Lookup::Computing(place.job));
+            };
+            asked?;
+            let lookup = self.look_up(question).await?;
+            match lookup {
+                Lookup::Computing(job) if job == place.job => continue,
+                // The others wait on, now for this caller.
+                Lookup::Miss(Some(_)) => {}
+                Lookup::Computing(_) | Lookup::Hit(..) | Lookup::Miss(None) => place.line.over.notify_waiters(),
+            }
+            return Ok(lookup);
+        }
+    }
+}

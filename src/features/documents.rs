@@ -1,0 +1,276 @@
+//! The document service answers from this node's copy of the control state, by the cluster's time. So each node changes over
+//! to a staged version by itself. [`ringfort_proto::documents`] has the rules.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use ringfort_base::codec::Blob;
+use ringfort_base::shared::Shared;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_kv::Keys;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::documents::routes::Table;
+use ringfort_proto::documents::{BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes};
+use ringfort_proto::kv::key::Key;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_store::documents::Served;
+
+pub mod backup;
+pub mod content;
+mod keeper;
+pub mod routing;
+pub mod view;
+
+/// Each seal is a command of the control group, and any reader may cause one.
+const SEAL_EVERY: Duration = Duration::from_secs(1);
+/// How often a node with a staged version looks at the clock, which may jump.
+const CLOCK_POLL_MS: u64 = 250;
+
+/// Stores documents, and says which version is in force.
+pub struct DocumentService {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    /// For the bodies of old versions.
+    keys: Keys,
+    stopping: Stopping,
+    data_dir: PathBuf,
+    served: Mutex<Served>,
+    /// When this node last asked for a seal, and whether it got it. Held while it asks.
+    last_seal: tokio::sync::Mutex<Option<(std::time::Instant, bool)>>,
+    /// The routing table that was used last, by the hash of its text.
+    table: Mutex<Option<([u8; 32], Arc<Table>)>>,
+}
+
+/// What holds at one moment.
+#[derive(Debug, Clone)]
+pub struct InForce {
+    /// None before the first version, and after a removal.
+    pub version: Option<Version>,
+    /// The number and the time of the version that follows.
+    pub next: Option<(u64, u64)>,
+    /// The moment is sealed, so the answer never changes.
+    pub is_final: bool,
+}
+
+/// When a new version holds, and what its author has seen.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Terms {
+    pub from_ms: Option<u64>,
+    /// `If-Match`; 0 for `If-None-Match: *`.
+    pub based_on: Option<u64>,
+}
+
+/// The routing table has scopes of its own, under whichever path it is reached.
+fn check_read(caller: &Caller, name: &str) -> Result<(), NodeError> {
+    caller.check(if name == routes::NAME { Need::ReadRoutes } else { Need::ReadValues })
+}
+
+/// What it takes to change a document.
+#[must_use]
+pub fn need_to_change(name: &str) -> Need {
+    if name == routes::NAME { Need::Routes } else { Need::Data }
+}
+
+impl DocumentService {
+    pub fn open(runtime: &Runtime, keys: Keys) -> Self {
+        let served = Mutex::new(ringfort_store::documents::read(runtime.disk.dir()));
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            stopping: runtime.stopping.clone(),
+            data_dir: runtime.disk.dir().to_owned(),
+            served,
+            last_seal: Default::default(),
+            table: Mutex::default(),
+        }
+    }
+
+    fn all(&self) -> Shared<Documents> {
+        self.control.state().sections.documents.clone()
+    }
+
+    /// A document that is missing here may have been made at another node a moment ago.
+    async fn all_with(&self, name: &str) -> Shared<Documents> {
+        if !self.all().all.contains_key(name) {
+            self.control.catch_up_if_possible().await;
+        }
+        self.all()
+    }
+
+    /// The time that decides what is in force here. It never goes back over a version that this node has served.
+    fn now_ms(&self, documents: &Documents) -> u64 {
+        let now_ms = self.cluster.time_ms();
+        let due_ms = documents.unsealed().filter(|from_ms| *from_ms <= now_ms).max();
+        let mut served = self.served.lock();
+        *served = (*served).max(Served { resets: documents.resets, from_ms: due_ms.unwrap_or(0) });
+        now_ms.max(documents.sealed_ms).max(served.from_ms)
+    }
+
+    /// The same, but a node that has just started first hears the other clocks where they could matter.
+    async fn settled_now_ms(&self, documents: &Documents) -> u64 {
+        while !self.cluster.knows_time() && documents.unsealed().next().is_some() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.now_ms(documents)
+    }
+
+    /// What is in force now, or at another moment.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`].
+    pub async fn in_force(&self, caller: &Caller, name: &str, at_ms: Option<u64>) -> Result<InForce, NodeError> {
+        check_read(caller, name)?;
+        let mut documents = self.all_with(name).await;
+        if let Some(at_ms) = at_ms
+            .filter(|at_ms| documents.is_used() && *at_ms > documents.sealed_ms && *at_ms <= self.cluster.time_ms())
+        {
+            Box::pin(self.seal(at_ms)).await;
+            documents = self.all();
+        }
+        let moment_ms = match at_ms {
+            Some(at_ms) => at_ms,
+            None => self.settled_now_ms(&documents).await,
+        };
+        let document = documents.all.get(name);
+        let version = document.and_then(|it| it.in_force(moment_ms));
+        let is_staged = |version: &Version| at_ms.is_some() && version.from_ms > self.now_ms(&documents);
+        if name != routes::NAME && !caller.may(Need::ReadData) && version.is_some_and(is_staged) {
+            let why = "a staged version holds at that time, and reading it needs the scope data:read, data or admin";
+            return Err(NodeError::Forbidden(why.to_owned()));
+        }
+        Ok(InForce {
+            version: version.filter(|version| version.content.is_some()).cloned(),
+            next: document.and_then(|it| it.next(moment_ms)).map(|next| (next.number, next.from_ms)),
+            is_final: moment_ms <= documents.sealed_ms,
+        })
+    }
+
+    /// Seals the past at least up to `at_ms`, if the control group has a majority.
+    async fn seal(&self, at_ms: u64) {
+        let mut last = self.last_seal.lock().await;
+        if self.all().sealed_ms >= at_ms || !self.cluster.knows_time() {
+            return;
+        }
+        if let Some((asked, was_sealed)) = *last {
+            let rest = SEAL_EVERY.saturating_sub(asked.elapsed());
+            // Those who waited in line behind a failure do not each wait for their own.
+            if !was_sealed && !rest.is_zero() {
+                return;
+            }
+            sleep(rest).await;
+        }
+        let command = Command::Document(DocumentCommand::Seal { at_ms: self.cluster.time_ms() });
+        let is_sealed = self.control.group.propose(command).await.is_ok();
+        *last = Some((time::mono(), is_sealed));
+    }
+
+    /// Returns when another version than `seen` is in force (None: any), the time is over, the caller loses access or the
+    /// node sends devices away.
+    pub async fn changed(&self, caller: &Caller, name: &str, seen: Option<u64>, within: Duration) {
+        let mut moved = self.control.moved();
+        let change = async {
+            while self.control.recheck(caller).is_ok() && !self.cluster.sends_away() {
+                let documents = self.all();
+                let (now_ms, document) = (self.settled_now_ms(&documents).await, documents.all.get(name));
+                let holds = document.and_then(|it| it.in_force(now_ms)).filter(|version| version.content.is_some());
+                if holds.map(|version| version.number) != seen {
+                    return;
+                }
+                let due_in_ms =
+                    document.and_then(|it| it.next(now_ms)).map(|next| (next.from_ms - now_ms).min(CLOCK_POLL_MS));
+                let _time_to_look = timeout(due_in_ms.map_or(within, Duration::from_millis), moved.changed()).await;
+            }
+        };
+        tokio::select! {
+            _ = timeout(within, change) => {}
+            () = self.stopping.begun() => {}
+        }
+    }
+
+    /// One version by its number.
+    ///
+    /// # Errors
+    /// There is none.
+    pub async fn version(&self, caller: &Caller, name: &str, number: u64) -> Result<Version, NodeError> {
+        check_read(caller, name)?;
+        Ok(self.all_with(name).await.named(name)?.version(number).ok_or_else(|| missing_version(name, number))?.clone())
+    }
+
+    /// # Errors
+    /// The body of an old version needs a read quorum.
+    pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
+        if let Some(body) = &content.body {
+            return Ok(body.clone());
+        }
+        let stored = Box::pin(self.keys.get_internal(BUCKET, &Key::new(content.key().into_bytes())?)).await?;
+        stored.ok_or_else(|| NodeError::Corrupt { detail: "the body of this old version is missing".to_owned() })
+    }
+
+    /// Adds a version; without content it removes the document. Returns the version's number, and whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        name: &str,
+        content: Option<Content>,
+        terms: Terms,
+    ) -> Result<(u64, bool), NodeError> {
+        caller.check(need_to_change(name))?;
+        if self.control.state().recoveries() > 0 {
+            // Only from that level on do the numbers jump over those that were lost.
+            self.control.try_level(caller, Level::TWO).await;
+        }
+        let Terms { from_ms, based_on } = terms;
+        let draft =
+            Draft { content, from_ms, based_on, author: caller.name.to_string(), at_ms: self.order_time_ms().await };
+        let command = DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft.clone()) };
+        if let Applied::VersionAdded(number) = self.control.order(caller, Command::Document(command)).await? {
+            return Ok((number, true));
+        }
+        let documents = self.all();
+        let same = documents.named(name)?.same_as(&draft, draft.at_ms.max(documents.sealed_ms));
+        Ok((same.ok_or(NodeError::Busy)?.number, false))
+    }
+
+    /// Cancels a staged version.
+    ///
+    /// # Errors
+    /// [`NodeError`]; its time has come.
+    pub async fn cancel(&self, caller: &Caller, name: &str, number: u64) -> Result<(), NodeError> {
+        caller.check(need_to_change(name))?;
+        let command = DocumentCommand::Cancel { name: name.to_owned(), number, at_ms: self.order_time_ms().await };
+        self.control.order(caller, Command::Document(command)).await.map(drop)
+    }
+
+    /// Takes the seal back to the present, after wrong clocks have sealed the future.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
+        let command = DocumentCommand::ResetSeal { at_ms: self.order_time_ms().await };
+        self.control.order(caller, Command::Document(command)).await.map(drop)
+    }
+
+    /// A command seals the past up to its time, so that time must not come from one wrong clock.
+    async fn order_time_ms(&self) -> u64 {
+        while !self.cluster.knows_time() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        self.cluster.time_ms()
+    }
+}

@@ -1,0 +1,75 @@
+//! Documents in a backup: one line for each version, with its body.
+
+use serde::{Deserialize, Serialize};
+
+use super::DocumentService;
+use ringfort_base::codec::{self, Blob};
+use ringfort_proto::control::Command;
+use ringfort_proto::documents::{Content, DocumentCommand, Version};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedVersion {
+    pub document: String,
+    pub number: u64,
+    pub from_ms: u64,
+    pub made_ms: u64,
+    /// The seal of all documents when the backup was made.
+    pub sealed_ms: u64,
+    pub author: String,
+    pub staged: bool,
+    pub cancelled: bool,
+    /// The content type and the body in base64; none where the version removes the document.
+    pub content: Option<(String, String)>,
+}
+
+impl DocumentService {
+    pub async fn saved(&self, name: &str, version: &Version, sealed_ms: u64) -> Result<SavedVersion, NodeError> {
+        let Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content } =
+            version.clone();
+        let content = match content {
+            Some(content) => Some((content.content_type.clone(), codec::base64(&self.body(&content).await?.0))),
+            None => None,
+        };
+        Ok(SavedVersion {
+            document: name.to_owned(),
+            number,
+            from_ms,
+            made_ms,
+            sealed_ms,
+            author,
+            staged,
+            cancelled,
+            content,
+        })
+    }
+
+    /// Appends a version behind the one numbered `previous`, unless an earlier attempt has. False: this cluster has another
+    /// document of that name, which stays.
+    pub async fn restore(&self, caller: &Caller, saved: SavedVersion, previous: u64) -> Result<bool, NodeError> {
+        let SavedVersion { document: name, number, from_ms, made_ms, sealed_ms, author, staged, cancelled, content } =
+            saved;
+        let decode = |(content_type, body): (String, String)| {
+            let body = codec::from_base64(&body)
+                .ok_or_else(|| NodeError::Unsuitable(format!("document `{name}` is damaged")))?;
+            Ok::<_, NodeError>(Content::new(content_type, Blob(body.into())))
+        };
+        let content = content.map(decode).transpose()?;
+        let version =
+            Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content };
+        if let Some(document) = self.all().all.get(&name).filter(|document| document.last_number() != previous) {
+            return Ok(document.version(number).is_some_and(|known| known.is_copy_of(&version)));
+        }
+        let command = DocumentCommand::Restore { name, version: Box::new(version), sealed_ms };
+        // One entry in the audit for each document: a long history would push out all others.
+        if previous == 0 {
+            self.control.order(caller, Command::Document(command)).await?;
+        } else {
+            ringfort_control::consensus::Consensus::propose(&self.control.group, Command::Document(command)).await?;
+        }
+        // At once, so that the control state never holds all old bodies.
+        self.archive().await?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,92 @@
+//! Checks the body of a new version and finds its type.
+
+use std::io::Read;
+
+use serde::de::IgnoredAny;
+
+use crate::import::text::Text;
+use ringfort_base::codec::Blob;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::documents::routes::Table;
+use ringfort_proto::documents::{BODY_BYTES_MAX, Content, routes};
+use ringfort_proto::kv::object::check_content_type;
+use ringfort_runtime::error::NodeError;
+
+const JSON: &str = "application/json";
+
+/// Bytes that a request may send for this document.
+#[must_use]
+pub fn sent_bytes_max(name: &str) -> usize {
+    if name == routes::NAME { routes::SENT_BYTES_MAX } else { BODY_BYTES_MAX }
+}
+
+fn invalid(text: impl Into<String>) -> NodeError {
+    Reason::Invalid.because(text).into()
+}
+
+/// Makes the content of a version. `may_be_empty` confirms an empty body, or a table without rules.
+///
+/// # Errors
+/// It says JSON and is none, is too large or empty, or is a routing table with a bad rule.
+pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Result<Content, NodeError> {
+    check_content_type(sent_type)?;
+    let essence = sent_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let (content_type, body) = if name == routes::NAME {
+        (JSON, table(sent, may_be_empty)?)
+    } else if sent.is_empty() && !may_be_empty {
+        return Err(invalid("the document is empty; if that is meant, add `?empty=yes` (`--empty`)"));
+    } else if essence == JSON || essence.ends_with("+json") {
+        (sent_type, json(sent)?)
+    } else if !["", "application/x-www-form-urlencoded"].contains(&essence.as_str()) {
+        (sent_type, sent.to_vec())
+    // Whoever sends a file with curl names one of those two without knowing it.
+    } else if let Ok(text) = json(sent) {
+        (JSON, text)
+    } else {
+        (
+            if std::str::from_utf8(sent).is_ok() { "text/plain; charset=utf-8" } else { "application/octet-stream" },
+            sent.to_vec(),
+        )
+    };
+    if name != routes::NAME && body.len() > BODY_BYTES_MAX {
+        return Err(invalid(format!(
+            "a document may have {} KiB; store larger data in a bucket",
+            BODY_BYTES_MAX >> 10
+        )));
+    }
+    Ok(Content::new(content_type.to_owned(), Blob(body.into())))
+}
+
+/// Editors on Windows add a byte order mark or write UTF-16, and the JSON parsers of devices take neither.
+fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
+    let mut text = Vec::new();
+    let read = Text::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
+    read.map_err(|error| {
+        invalid(format!("{}; JSON must be UTF-8 text", error.to_string().split("; ").next().unwrap_or_default()))
+    })?;
+    Ok(text)
+}
+
+fn json(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
+    let text = utf8(sent)?;
+    serde_json::from_slice::<IgnoredAny>(&text)
+        .map_err(|error| invalid(format!("the document is not JSON: {error}")))?;
+    Ok(text)
+}
+
+fn table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
+    let table = Table::parse(&utf8(sent)?).map_err(invalid)?;
+    if table.rules.is_empty() && !may_be_empty {
+        return Err(invalid(
+            "the table has no rules, so every device would get 404; if that is meant, add `?empty=yes` (`--empty`)",
+        ));
+    }
+    let text = table.text();
+    if text.len() > routes::TABLE_BYTES_MAX {
+        let (has, most) = (text.len().div_ceil(1024), routes::TABLE_BYTES_MAX >> 10);
+        return Err(invalid(format!(
+            "the rules have {has} KiB, and {most} KiB is the most; put a large map into a bucket"
+        )));
+    }
+    Ok(text.into_bytes())
+}

@@ -1,0 +1,93 @@
+//! The background work for documents: it notes and seals each changeover, and moves old bodies out of the control state.
+//! Without a staged version or an old body it sets no timer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::{CLOCK_POLL_MS, DocumentService};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::control::Command;
+use ringfort_proto::documents::{BUCKET, DocumentCommand};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::documents::Served;
+
+const RETRY: Duration = Duration::from_secs(2);
+
+impl DocumentService {
+    /// Works until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        tokio::select! {
+            _ = Box::pin(async { tokio::join!(self.keep_served(), self.keep_history()) }) => {}
+            () = self.stopping.begun() => {}
+        }
+    }
+
+    /// The part that never waits for another node.
+    async fn keep_served(&self) {
+        let (mut moved, mut on_disk) = (self.control.moved(), *self.served.lock());
+        loop {
+            let documents = self.all();
+            let now_ms = self.settled_now_ms(&documents).await;
+            let served = *self.served.lock();
+            if served != on_disk {
+                on_disk = served;
+                if let Err(error) = self.save(served).await {
+                    tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
+                }
+            }
+            let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
+            let _time_to_look =
+                timeout(if is_staged { Duration::from_millis(CLOCK_POLL_MS) } else { Duration::MAX }, moved.changed())
+                    .await;
+        }
+    }
+
+    async fn save(&self, served: Served) -> Result<(), NodeError> {
+        const DOING: &str = "noting the versions of documents";
+        let dir = self.data_dir.clone();
+        let write = move || {
+            ringfort_store::documents::write(&dir, served).map_err(|source| NodeError::Io { doing: DOING, source })
+        };
+        worker::block(DOING, write).await
+    }
+
+    /// Only the leader of the control group does this, to save the others the same commands.
+    async fn keep_history(&self) {
+        let mut moved = self.control.moved();
+        loop {
+            let documents = self.all();
+            if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {
+                let _never_closed = moved.changed().await;
+                continue;
+            }
+            if self.control.group.lead().is_some() {
+                if let Some(from_ms) = documents.unsealed().min().filter(|from_ms| *from_ms <= self.cluster.time_ms()) {
+                    self.seal(from_ms).await;
+                }
+                if let Err(error) = self.archive().await {
+                    tracing::debug!(%error, "old versions of documents are archived later");
+                }
+            }
+            let _time_to_look = timeout(RETRY, moved.changed()).await;
+        }
+    }
+
+    pub(super) async fn archive(&self) -> Result<(), NodeError> {
+        let view = self.control.view();
+        let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
+        let due: Vec<_> = view.state.sections.documents.to_archive().collect();
+        for (name, version) in due {
+            let Some((content, body)) = version.content.as_ref().zip(version.body()) else { continue };
+            let action = Action::Put { content_type: String::new(), body: body.clone(), ttl_ms: None };
+            Box::pin(self.keys.put_internal(&view, bucket, &Key::new(content.key().into_bytes())?, action)).await?;
+            let command = DocumentCommand::Archive { name: name.clone(), number: version.number };
+            self.control.group.propose(Command::Document(command)).await?;
+        }
+        Ok(())
+    }
+}

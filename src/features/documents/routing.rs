@@ -1,0 +1,53 @@
+//! Resolves a device's path by the routing table.
+
+use std::sync::Arc;
+
+use super::DocumentService;
+use ringfort_proto::documents::routes::Table;
+use ringfort_proto::documents::{Content, routes};
+use ringfort_runtime::error::NodeError;
+
+impl DocumentService {
+    /// The table in force with its version. It needs no other node.
+    ///
+    /// # Errors
+    /// As [`Self::table_of`].
+    pub async fn current_table(&self) -> Result<Option<(u64, Arc<Table>)>, NodeError> {
+        let documents = self.all();
+        let now_ms = self.settled_now_ms(&documents).await;
+        let version = documents.all.get(routes::NAME).and_then(|document| document.in_force(now_ms));
+        let Some((number, content)) = version.and_then(|version| Some((version.number, version.content.as_ref()?)))
+        else {
+            return Ok(None);
+        };
+        let known = self.table.lock().clone().filter(|(sha256, _)| *sha256 == content.sha256);
+        let table = match known {
+            Some((_, table)) => table,
+            None => {
+                let table = Arc::new(self.table_of(content).await?);
+                *self.table.lock() = Some((content.sha256, Arc::clone(&table)));
+                table
+            }
+        };
+        Ok(Some((number, table)))
+    }
+
+    /// # Errors
+    /// As [`Self::body`].
+    pub async fn table_of(&self, content: &Content) -> Result<Table, NodeError> {
+        Table::parse(&self.body(content).await?.0).map_err(|detail| NodeError::Corrupt { detail })
+    }
+
+    /// The buckets that the rules of a table name and that do not exist.
+    #[must_use]
+    pub fn missing_buckets(&self, table: &Table) -> std::collections::BTreeSet<String> {
+        let view = self.control.view();
+        table
+            .rules
+            .iter()
+            .filter_map(|rule| rule.bucket())
+            .filter(|name| view.defined(name).is_err())
+            .map(str::to_owned)
+            .collect()
+    }
+}

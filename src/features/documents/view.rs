@@ -1,0 +1,210 @@
+//! Documents, their versions and their differences as the API, the console and the commands show them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use similar::TextDiff;
+
+use super::{DocumentService, check_read};
+use ringfort_proto::documents::{Content, Document, Version};
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
+
+/// After this time a diff is still right, but no longer the shortest.
+const DIFF_BUDGET: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionView {
+    pub version: u64,
+    /// `past`, `current`, `staged` or `cancelled`.
+    pub state: String,
+    pub from: String,
+    pub made: String,
+    pub author: String,
+    /// This version removes the document.
+    pub removes: bool,
+    pub content_type: Option<String>,
+    pub bytes: u64,
+    pub sha256: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DocumentView {
+    pub name: String,
+    pub current: Option<VersionView>,
+    /// In the order of their times.
+    pub staged: Vec<VersionView>,
+    pub versions: u64,
+}
+
+/// A page of versions, the highest number first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionsView {
+    pub versions: Vec<VersionView>,
+    /// `before` of the next page.
+    pub next: Option<u64>,
+}
+
+impl VersionView {
+    fn new(version: &Version, current: Option<u64>, now_ms: u64) -> Self {
+        let state = match version {
+            Version { is_cancelled: true, .. } => "cancelled",
+            Version { from_ms, .. } if *from_ms > now_ms => "staged",
+            Version { number, .. } if Some(*number) == current => "current",
+            Version { .. } => "past",
+        };
+        let content = version.content.as_ref();
+        Self {
+            version: version.number,
+            state: state.to_owned(),
+            from: tick_text(version.from_ms),
+            made: tick_text(version.made_ms),
+            author: version.author.clone(),
+            removes: content.is_none(),
+            content_type: content.map(|content| content.content_type.clone()),
+            bytes: content.map_or(0, |content| content.bytes),
+            sha256: content.map(Content::key),
+        }
+    }
+}
+
+impl DocumentView {
+    fn new(name: &str, document: &Document, now_ms: u64) -> Self {
+        let current = document.in_force(now_ms);
+        let view = |version| VersionView::new(version, current.map(|current| current.number), now_ms);
+        let mut staged: Vec<_> = document.staged(now_ms).collect();
+        staged.sort_by_key(|version| version.from_ms);
+        let (staged, versions) = (staged.into_iter().map(view).collect(), document.versions.len() as u64);
+        Self { name: name.to_owned(), current: current.map(view), staged, versions }
+    }
+}
+
+impl DocumentService {
+    /// All documents by name, also removed ones.
+    #[must_use]
+    pub fn views(&self) -> Vec<DocumentView> {
+        let documents = self.all();
+        let now_ms = self.shown_now_ms(&documents);
+        documents.all.iter().map(|(name, document)| DocumentView::new(name, document, now_ms)).collect()
+    }
+
+    /// Looking must not make a node that has not heard the other clocks yet change over.
+    fn shown_now_ms(&self, documents: &ringfort_proto::documents::Documents) -> u64 {
+        if self.cluster.knows_time() { self.now_ms(documents) } else { documents.sealed_ms }
+    }
+
+    /// # Errors
+    /// There is no such document.
+    pub async fn view(&self, caller: &Caller, name: &str) -> Result<DocumentView, NodeError> {
+        check_read(caller, name)?;
+        let documents = self.all_with(name).await;
+        Ok(DocumentView::new(name, documents.named(name)?, self.settled_now_ms(&documents).await))
+    }
+
+    /// # Errors
+    /// There is no such document.
+    pub async fn versions(
+        &self,
+        caller: &Caller,
+        name: &str,
+        before: Option<u64>,
+        limit: usize,
+    ) -> Result<VersionsView, NodeError> {
+        check_read(caller, name)?;
+        let documents = self.all_with(name).await;
+        let (document, now_ms) = (documents.named(name)?, self.settled_now_ms(&documents).await);
+        let current = document.in_force(now_ms).map(|version| version.number);
+        let page = document.versions.iter().rev().filter(|version| before.is_none_or(|before| version.number < before));
+        let versions: Vec<_> = page.take(limit).map(|version| VersionView::new(version, current, now_ms)).collect();
+        let first = document.versions.first().map(|first| first.number);
+        Ok(VersionsView { next: versions.last().map(|last| last.version).filter(|last| Some(*last) > first), versions })
+    }
+
+    /// A unified diff. By default `new` is the highest version that is not cancelled, and `old` the one that it replaces.
+    ///
+    /// # Errors
+    /// There is no such version, or its body cannot be read now.
+    pub async fn diff(
+        &self,
+        caller: &Caller,
+        name: &str,
+        old: Option<u64>,
+        new: Option<u64>,
+    ) -> Result<String, NodeError> {
+        check_read(caller, name)?;
+        let documents = self.all_with(name).await;
+        let document = documents.named(name)?;
+        let latest =
+            document.versions.iter().rev().find(|version| !version.is_cancelled).map_or(1, |version| version.number);
+        let new = self.version(caller, name, new.unwrap_or(latest)).await?;
+        let earlier = document
+            .versions
+            .iter()
+            .filter(|it| !it.is_cancelled && (it.from_ms, it.number) < (new.from_ms, new.number));
+        let old = match old.or(earlier.max_by_key(|it| (it.from_ms, it.number)).map(|it| it.number)) {
+            Some(number) => Some(self.version(caller, name, number).await?),
+            None => None,
+        };
+        let (before, after) = (self.lines(old.as_ref()).await?, self.lines(Some(&new)).await?);
+        let titles = [old.map_or(0, |old| old.number), new.number].map(|number| format!("{name} version {number}"));
+        worker::block("comparing documents", move || {
+            let diff = TextDiff::configure().timeout(DIFF_BUDGET).diff_lines(&before, &after);
+            Ok(diff.unified_diff().header(&titles[0], &titles[1]).to_string())
+        })
+        .await
+    }
+
+    /// The text that is compared. JSON on one line is laid out first, or each change would change everything.
+    async fn lines(&self, version: Option<&Version>) -> Result<String, NodeError> {
+        let Some(content) = version.and_then(|version| version.content.as_ref()) else { return Ok(String::new()) };
+        let body = self.body(content).await?;
+        let Ok(text) = std::str::from_utf8(&body.0) else {
+            return Ok(format!("{} bytes that are not text, SHA-256 {}\n", content.bytes, content.key()));
+        };
+        let is_one_line =
+            !text.trim_end().contains('\n') && serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
+        Ok(if is_one_line { one_member_a_line(text.trim_end()) } else { text.to_owned() })
+    }
+}
+
+impl Subsystem for DocumentService {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (documents, gauge) = (self.all(), |name, help, value: usize| Gauge { name, help, value: value as u64 });
+        let now_ms = self.shown_now_ms(&documents);
+        vec![
+            gauge(
+                "ringfort_documents",
+                "Documents that are not removed.",
+                documents.all.values().filter(|it| it.is_in_use(now_ms)).count(),
+            ),
+            gauge(
+                "ringfort_document_versions_staged",
+                "Versions that wait for their time.",
+                documents.unsealed().filter(|ms| *ms > now_ms).count(),
+            ),
+        ]
+    }
+}
+
+/// Breaks valid JSON into lines and leaves its numbers and the order of its members as they are.
+fn one_member_a_line(json: &str) -> String {
+    let (mut text, mut is_quoted, mut is_escaped) = (String::new(), false, false);
+    for letter in json.chars() {
+        if !is_quoted && matches!(letter, '}' | ']') && !text.ends_with('\n') {
+            text.push('\n');
+        }
+        if is_quoted || !letter.is_whitespace() {
+            text.push(letter);
+        }
+        if !is_quoted && matches!(letter, '{' | '[' | ',') {
+            text.push('\n');
+        }
+        is_quoted ^= letter == '"' && !is_escaped;
+        is_escaped = is_quoted && letter == '\\' && !is_escaped;
+    }
+    text + "\n"
+}

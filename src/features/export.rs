@@ -1,0 +1,260 @@
+//! Exports: a bucket in key order as NDJSON or CSV, in pieces for a body, of what enough owners hold. Each piece is written
+//! in a blocking thread; while the reader takes its time no thread waits with it. What cannot be exported whole breaks off
+//! instead of leaving a row out. A CSV export reads the bucket twice: its header has the columns of all rows.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::export::columns::Columns;
+use crate::export::table::CsvStyle;
+use crate::import::exported;
+use crate::import::exported::{Origin, Spacing};
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::limits::ROWS_MAX;
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::list::Range;
+use ringfort_kv::list::joined::Joined;
+use ringfort_kv::list::walk::Ready;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Object, Sibling};
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_runtime::admission::{Permit, Permits};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_runtime::{Runtime, drill};
+
+mod columns;
+pub mod table;
+
+/// Entries of an export that are looked for at a time on this node: so many that each partition is entered seldom, so few
+/// that they take some MiB at most.
+const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
+
+/// Bytes gathered before a piece is handed on.
+const PIECE_BYTES: usize = 64 * 1024;
+/// Pieces waiting for a slow reader.
+const PIECES_AHEAD: usize = 1;
+/// Entries looked at before the thread is given back.
+const LOOK_AT: usize = 1000;
+
+/// How rows are written in an export.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// One JSON value a line, with everything that an import needs.
+    Ndjson,
+    /// Columns with a header row.
+    Csv(CsvStyle),
+}
+
+pub struct Exports {
+    control: Arc<Control>,
+    keys: Keys,
+    permits: Arc<Permits>,
+}
+
+impl Exports {
+    #[must_use]
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
+    }
+
+    /// Begins an export of the keys that begin with `prefix`. What is wrong with the first piece is an answer; later it
+    /// breaks the stream off.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
+        let bucket = self.control.view_with(name).await?.named(name)?.clone();
+        let place = Arc::new(self.permits.long_job()?);
+        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let text = match form {
+            Form::Ndjson => {
+                let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
+                let origin = Origin { definition: bucket.definition.clone(), strong_fields };
+                Text::Lines {
+                    definition: Some(origin).filter(|it| !it.definition.is_usual()),
+                    spacing: Spacing::Flattened,
+                }
+            }
+            Form::Csv(style) => {
+                let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
+                Text::Table { columns: found, style }
+            }
+        };
+        let job = Job { text, walk: walk_all(&self.keys, &bucket, prefix, place), has_begun: false };
+        let (mut piece, mut job) = gather(job).await?;
+        let name = name.to_owned();
+        worker::feed("export", to.clone(), async move {
+            while let Some(bytes) = piece {
+                drill::meet_feed();
+                if to.send(Ok(bytes)).await.is_err() {
+                    return;
+                }
+                match gather(job).await {
+                    Ok(next) => (piece, job) = next,
+                    Err(error) => {
+                        tracing::error!(%error, bucket = name, "an export broke off");
+                        // Without its last chunk every client notices.
+                        let _gone = to.send(Err(io::Error::other(error))).await;
+                        return;
+                    }
+                }
+            }
+        });
+        Ok(pieces)
+    }
+
+    /// The columns of all values, those of the bucket's imports in their order first.
+    async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Result<Columns, NodeError> {
+        let mut walk = walk_all(&self.keys, bucket, prefix, place);
+        let mut columns = Columns::default();
+        loop {
+            let looked = worker::block("exporting", move || {
+                for _ in 0..LOOK_AT {
+                    match walk.ready() {
+                        Ready::Entry(entry) => {
+                            let (key, now_ms) = (Key::new(entry.key().to_vec())?, time::wall_ms());
+                            if let Some(body) = only_value(&key, &entry.object, now_ms)? {
+                                columns.note(&key, body)?;
+                            }
+                        }
+                        Ready::Wanting => return Ok((Wants::More, walk, columns)),
+                        Ready::End => return Ok((Wants::Nothing, walk, columns)),
+                    }
+                }
+                Ok((Wants::Thread, walk, columns))
+            });
+            let wants;
+            (wants, walk, columns) = looked.await?;
+            match wants {
+                Wants::More => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                Wants::Thread => {}
+                Wants::Nothing => return Ok(columns.in_order(&bucket.columns)),
+            }
+        }
+    }
+}
+
+/// All values of a bucket in any order, without its definition.
+pub(crate) fn rows_of(keys: &Keys, bucket: &Bucket, place: Arc<Permit>) -> Lines {
+    let walk = walk_all(keys, bucket, Vec::new(), place).in_any_order();
+    Lines(Job { text: Text::Lines { definition: None, spacing: Spacing::Exact }, walk, has_begun: false })
+}
+
+fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
+    let range = Range { prefix, after: Vec::new(), way: Way::Forward };
+    Joined::new(keys, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place)
+}
+
+/// The lines of a bucket, for a backup.
+pub struct Lines(Job);
+
+impl Lines {
+    /// The next of them, and the rest; `None` at the end.
+    pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
+        gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
+    }
+}
+
+/// The next piece of a job; `None` at the end. Takes a thread only for as long as that takes, none while the reader or
+/// other nodes do.
+async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
+    let mut piece = Vec::new();
+    loop {
+        let written = worker::block("exporting", move || Ok((job.write(&mut piece)?, job, piece)));
+        let wants;
+        (wants, job, piece) = written.await?;
+        match wants {
+            Wants::More => job.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+            Wants::Thread => {}
+            Wants::Nothing => return Ok(((!piece.is_empty()).then(|| piece.into()), job)),
+        }
+    }
+}
+
+/// An export between two pieces.
+struct Job {
+    text: Text,
+    walk: Joined,
+    has_begun: bool,
+}
+
+/// How an export is written, with what that needs.
+enum Text {
+    /// The definition goes into the first line.
+    Lines {
+        definition: Option<Origin>,
+        spacing: Spacing,
+    },
+    Table {
+        columns: Columns,
+        style: CsvStyle,
+    },
+}
+
+enum Wants {
+    More,
+    /// Another turn of a thread.
+    Thread,
+    /// The piece is full, or all is done.
+    Nothing,
+}
+
+impl Job {
+    /// Goes on with a piece as far as the entries at hand reach.
+    fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
+        if let Text::Table { columns, style } = &self.text
+            && !std::mem::replace(&mut self.has_begun, true)
+        {
+            style.header(columns, piece)?;
+        }
+        while piece.len() < PIECE_BYTES {
+            match self.walk.ready() {
+                Ready::Entry(entry) => {
+                    let (key, now_ms) = (Key::new(entry.key().to_vec())?, time::wall_ms());
+                    self.line(&key, &entry.object, now_ms, piece)?;
+                }
+                Ready::Wanting => return Ok(Wants::More),
+                Ready::End => break,
+            }
+        }
+        Ok(Wants::Nothing)
+    }
+
+    fn line(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
+        match &mut self.text {
+            Text::Lines { definition, spacing } => {
+                let live: Vec<&Sibling> = object.live(now_ms).collect();
+                let definition = if live.is_empty() { None } else { definition.take() };
+                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
+                    .map_err(|source| NodeError::Io { doing: "writing an export", source })
+            }
+            Text::Table { columns, style } => match only_value(key, object, now_ms)? {
+                Some(body) => style.row(columns, key, body, to),
+                None => Ok(()),
+            },
+        }
+    }
+}
+
+/// The value of a key for a row of a table.
+fn only_value<'o>(key: &Key, object: &'o Object, now_ms: u64) -> Result<Option<&'o [u8]>, NodeError> {
+    let mut live = object.live(now_ms);
+    let first = live.next().and_then(|sibling| sibling.live(now_ms)).map(|(_, body)| &*body.0);
+    match live.count() {
+        0 => Ok(first),
+        others => Err(NodeError::Unsuitable(format!(
+            "key `{}` has {} values side by side, which a CSV row cannot hold; export as NDJSON",
+            key.as_bytes().escape_ascii(),
+            others + 1
+        ))),
+    }
+}

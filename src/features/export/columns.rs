@@ -1,0 +1,113 @@
+//! The columns of a CSV export: the fields of all values, and the key where no field has it.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+use ringfort_proto::kv::key::Key;
+use ringfort_runtime::error::NodeError;
+
+/// Columns of a CSV export: those of the largest sheet of a spreadsheet.
+const EXPORT_COLUMNS_MAX: usize = 16_384;
+
+/// What a column of keys is called.
+const KEY: &str = "key";
+
+/// The columns of an export.
+#[derive(Debug, Default)]
+pub struct Columns {
+    /// In order.
+    names: Vec<String>,
+    /// By name; of each, whether it is the key in all rows so far.
+    known: BTreeMap<String, bool>,
+    rows: u64,
+    /// The first column, where the keys are nowhere else.
+    key: Option<String>,
+}
+
+impl Columns {
+    /// Notes the fields of a value.
+    ///
+    /// # Errors
+    /// Where it has none, or all of them are too many.
+    pub fn note(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
+        let object = object_of(key, body)?;
+        for (name, is_key) in &mut self.known {
+            *is_key &= object.get(name).is_some_and(|value| is_text_of(key, value));
+        }
+        for (name, value) in object {
+            if !self.known.contains_key(&name) {
+                self.names.push(name.clone());
+                self.known.insert(name, self.rows == 0 && is_text_of(key, &value));
+            }
+        }
+        self.rows += 1;
+        if self.names.len() > EXPORT_COLUMNS_MAX {
+            let most = format!("the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON");
+            return Err(NodeError::Unsuitable(most));
+        }
+        Ok(())
+    }
+
+    /// Puts those of an import first, as they were there.
+    #[must_use]
+    pub fn in_order(mut self, imported: &[String]) -> Self {
+        if self.rows == 0 {
+            self.names = imported.to_vec();
+            return self;
+        }
+        let place = |name: &String| imported.iter().position(|column| column == name).unwrap_or(usize::MAX);
+        self.names.sort_by_key(place);
+        if !self.known.values().any(|is_key| *is_key) {
+            let mut name = KEY.to_owned();
+            while self.known.contains_key(&name) {
+                name.insert(0, '_');
+            }
+            self.key = Some(name);
+        }
+        self
+    }
+
+    /// All names, that of the keys first where they have a column of their own.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.key.iter().chain(&self.names).map(String::as_str)
+    }
+
+    /// A row: text as it is, everything else as JSON, what is missing as empty.
+    ///
+    /// # Errors
+    /// Where the value has no fields, or one that was not there when the columns were found.
+    pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
+        let mut object = object_of(key, body)?;
+        let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
+        row.extend(self.key.as_ref().map(|_| String::from_utf8_lossy(key.as_bytes()).into_owned()));
+        row.extend(self.names.iter().map(|name| match object.remove(name) {
+            None => String::new(),
+            Some(Value::String(text)) => text,
+            Some(other) => other.to_string(),
+        }));
+        match object.keys().next() {
+            None => Ok(row),
+            Some(new) => {
+                let changed =
+                    format!("field `{new}` came in while the export ran; begin it again, or export as NDJSON");
+                Err(NodeError::Unsuitable(changed))
+            }
+        }
+    }
+}
+
+fn is_text_of(key: &Key, value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.as_bytes() == key.as_bytes(),
+        Value::Number(number) => number.to_string().as_bytes() == key.as_bytes(),
+        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => false,
+    }
+}
+
+fn object_of(key: &Key, body: &[u8]) -> Result<Map<String, Value>, NodeError> {
+    serde_json::from_slice(body).map_err(|error| {
+        let key = key.as_bytes().escape_ascii();
+        NodeError::Unsuitable(format!("the value of `{key}` is not a JSON object ({error}); export as NDJSON"))
+    })
+}

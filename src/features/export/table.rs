@@ -1,0 +1,117 @@
+//! Rows of a CSV export, exactly or as a spreadsheet leaves them alone.
+
+use crate::export::columns::Columns;
+use ringfort_proto::kv::key::Key;
+use ringfort_runtime::error::NodeError;
+
+/// Letters that a text within a formula may have in Excel.
+const FORMULA_TEXT_MAX: usize = 255;
+/// Digits of a number that a spreadsheet keeps.
+const DIGITS_MAX: usize = 15;
+
+/// How a table is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CsvStyle {
+    pub separator: u8,
+    /// With a mark, and with every text that a spreadsheet would change as a formula that shows it.
+    pub for_spreadsheet: bool,
+}
+
+impl Default for CsvStyle {
+    fn default() -> Self {
+        Self { separator: b',', for_spreadsheet: false }
+    }
+}
+
+impl CsvStyle {
+    /// Writes the header.
+    ///
+    /// # Errors
+    /// Where it cannot be written.
+    pub fn header(self, columns: &Columns, to: &mut Vec<u8>) -> Result<(), NodeError> {
+        if self.for_spreadsheet {
+            to.extend_from_slice("\u{feff}".as_bytes());
+        }
+        let names: Vec<String> = columns.names().map(str::to_owned).collect();
+        if names.is_empty() { Ok(()) } else { self.line(names, to) }
+    }
+
+    /// Writes the row of a value.
+    ///
+    /// # Errors
+    /// As [`Columns::row`].
+    pub fn row(self, columns: &Columns, key: &Key, body: &[u8], to: &mut Vec<u8>) -> Result<(), NodeError> {
+        self.line(columns.row(key, body)?, to)
+    }
+
+    fn line(self, mut fields: Vec<String>, to: &mut Vec<u8>) -> Result<(), NodeError> {
+        if self.for_spreadsheet {
+            fields.iter_mut().filter(|field| would_change(field)).for_each(|field| *field = as_formula(field));
+        }
+        let failed = |error: csv::Error| NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"));
+        let mut writer = csv::WriterBuilder::new().delimiter(self.separator).from_writer(to);
+        writer.write_record(&fields).map_err(failed)?;
+        writer.flush().map_err(|error| failed(error.into()))
+    }
+}
+
+/// Whether a spreadsheet could take a text for a number, a date, a formula or a truth value. Which ones are dates depends on
+/// the language, so only what is certain stays plain: short whole numbers, and words without digits.
+fn would_change(text: &str) -> bool {
+    let is_number = text.len() <= DIGITS_MAX
+        && text.bytes().all(|byte| byte.is_ascii_digit())
+        && (text == "0" || !text.starts_with('0'));
+    let is_word = text.starts_with(char::is_alphabetic)
+        && !text.contains(|letter: char| letter.is_ascii_digit())
+        && !["TRUE", "FALSE", "WAHR", "FALSCH"].contains(&text.to_uppercase().as_str());
+    !(text.is_empty() || is_number || is_word)
+}
+
+/// One quoted cell of a table for a spreadsheet, which shows exactly this text.
+#[must_use]
+pub fn cell(text: &str) -> String {
+    let text = if would_change(text) { as_formula(text) } else { text.to_owned() };
+    format!("\"{}\"", text.replace('"', "\"\""))
+}
+
+/// `="007"`: what shows exactly this text. Spreadsheets save it as the text again.
+#[must_use]
+pub fn as_formula(text: &str) -> String {
+    let letters: Vec<char> = text.chars().collect();
+    let parts = letters.chunks(FORMULA_TEXT_MAX).map(|part| {
+        let part: String = part.iter().collect();
+        format!("\"{}\"", part.replace('"', "\"\""))
+    });
+    format!("={}", parts.collect::<Vec<_>>().join("&"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{as_formula, would_change};
+
+    #[test]
+    fn only_what_a_spreadsheet_keeps_stays_plain() {
+        for plain in ["", "0", "42", "123456789012345", "Wien", "ok", "München Süd"] {
+            assert!(!would_change(plain), "{plain}");
+        }
+        let changed = [
+            "007",
+            "1234567890123456",
+            "=1+1",
+            "+49170",
+            "-5",
+            "@x",
+            "1.50",
+            "1e5",
+            "2024-01-02",
+            "MAR1",
+            "true",
+            " 7",
+        ];
+        for text in changed {
+            assert!(would_change(text), "{text}");
+        }
+        assert_eq!(as_formula("0\"7"), "=\"0\"\"7\"");
+        assert_eq!(as_formula(&"x".repeat(300)).matches("\"&\"").count(), 1);
+    }
+}

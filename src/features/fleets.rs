@@ -1,0 +1,176 @@
+//! Fleets: devices that each have a token of their own, which a factory signed. This lets them in, and keeps each to its
+//! rate. `proto::access::fleet` decides what a device reaches.
+
+pub mod jwt;
+pub mod keys;
+pub mod manage;
+
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use quick_cache::sync::Cache;
+use serde_json::json;
+
+use crate::fleets::manage::FleetView;
+use crate::presence::Presence;
+use ringfort_base::{checksum, time};
+use ringfort_kv::Keys;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::fleet::Device;
+use ringfort_proto::control::fleets::Lapse;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::admission::share::{Owner, Share};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// Tokens whose check is remembered, about 17 MiB. Any other token costs one signature check.
+const REMEMBERED: usize = 16_384;
+/// Before a fleet's name where a token's name would stand. No token's name has a colon.
+pub const NAME_PREFIX: &str = "fleet:";
+
+pub struct Fleets {
+    control: Arc<Control>,
+    keys: Keys,
+    presence: Arc<Presence>,
+    permits: Arc<Permits>,
+    /// By the hash of the token. A device that asks often stays in it, so its share and its pace are not forgotten.
+    checked: OnceLock<Cache<[u8; 32], Arc<Checked>>>,
+    signatures: AtomicU64,
+}
+
+struct Checked {
+    device: Arc<Device>,
+    caller: Caller,
+    share: Arc<Share>,
+}
+
+/// Why a device is not let in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ShutOut {
+    /// For the device's developer.
+    Invalid(String),
+    Blocked,
+    TooFast {
+        rate: u32,
+        wait_s: u64,
+    },
+}
+
+/// The other secrets of a cluster have no dots.
+#[must_use]
+pub fn is_device_token(bearer: &str) -> bool {
+    bearer.contains('.')
+}
+
+/// Counts a request that was let in as so many operations instead of one.
+///
+/// # Errors
+/// Other requests have used up the device's rate since.
+pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
+    let Some((device, share)) = caller.device.as_ref().zip(caller.share.as_ref()) else { return Ok(()) };
+    share.admit_operations(operations).map_err(|wait_s| ShutOut::TooFast { rate: device.definition.rate, wait_s })
+}
+
+impl Fleets {
+    pub fn new(runtime: &Runtime, keys: Keys, presence: Arc<Presence>) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            keys,
+            presence,
+            permits: runtime.permits.clone(),
+            checked: OnceLock::new(),
+            signatures: AtomicU64::new(0),
+        }
+    }
+
+    /// The caller behind a device's token. Each call counts as a request of that device.
+    ///
+    /// # Errors
+    /// [`ShutOut`].
+    pub fn admit(&self, bearer: &str, from: Option<IpAddr>) -> Result<Caller, ShutOut> {
+        let (state, hash) = (self.control.state(), checksum::sha256(&[bearer.as_bytes()]));
+        let is_current = |known: &Arc<Checked>| {
+            state
+                .sections
+                .fleets
+                .get(&known.device.fleet)
+                .is_some_and(|fleet| Arc::ptr_eq(fleet.definition.arc(), &known.device.definition))
+        };
+        let checked = match self.remembered(&hash).filter(is_current) {
+            Some(known) => known,
+            None => {
+                self.signatures.fetch_add(1, Ordering::Relaxed);
+                let device = jwt::verify(bearer, &state).map_err(ShutOut::Invalid)?;
+                let share = self.permits.shares.of(Owner::device(&device.fleet, &device.id));
+                let checked = Arc::new(Checked::of(device, share));
+                self.checked.get_or_init(|| Cache::new(REMEMBERED)).insert(hash, Arc::clone(&checked));
+                checked
+            }
+        };
+        state.check_device(&checked.device, time::wall_ms()).map_err(|lapse| match lapse {
+            Lapse::Blocked => ShutOut::Blocked,
+            Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
+            Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
+            Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
+        })?;
+        let rate = checked.device.definition.rate;
+        let volume = state.fleet_volume(&checked.device.fleet);
+        checked.share.admit_request(rate, volume).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })?;
+        Ok(Caller { from, ..checked.caller.clone() })
+    }
+
+    fn remembered(&self, hash: &[u8; 32]) -> Option<Arc<Checked>> {
+        self.checked.get()?.get(hash)
+    }
+
+    /// The name of a token with a valid signature, and why it opens nothing, if so.
+    pub fn recognise(&self, hash: &[u8; 32]) -> Option<(Arc<str>, Option<Lapse>)> {
+        let checked = self.remembered(hash)?;
+        Some((
+            Arc::clone(&checked.caller.name),
+            self.control.state().check_device(&checked.device, time::wall_ms()).err(),
+        ))
+    }
+}
+
+impl Subsystem for Fleets {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (signatures, blocked) =
+            (self.signatures.load(Ordering::Relaxed), self.control.state().blocked_devices() as u64);
+        vec![
+            Gauge {
+                name: "ringfort_fleet_checks_total",
+                help: "Tokens of devices that were checked, not remembered.",
+                value: signatures,
+            },
+            Gauge { name: "ringfort_fleet_blocked", help: "Devices that are blocked.", value: blocked },
+        ]
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("fleets", async {
+            let row = |it: FleetView| json!({ "name": it.name, "keys": it.fingerprints, "patterns": ([it.read, it.write].concat()), "limit": it.rate, "blocked": it.blocked });
+            json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>() })
+        }))
+    }
+}
+
+impl Checked {
+    fn of(device: Device, share: Arc<Share>) -> Self {
+        let device = Arc::new(device);
+        let caller = Caller {
+            // Without the id: logs and tables would get a row for each device.
+            name: format!("{NAME_PREFIX}{}", device.fleet).into(),
+            scopes: device.definition.scopes().into(),
+            via: Via::Token,
+            device: Some(Arc::clone(&device)),
+            share: Some(Arc::clone(&share)),
+            ..Caller::anonymous(None)
+        };
+        Self { device, caller, share }
+    }
+}

@@ -1,0 +1,340 @@
+//! Defines fleets, blocks their devices, and tells what the cluster has of one device.
+
+use std::ops::Bound;
+
+use ringfort_proto::kv::rows::Way;
+use serde::{Deserialize, Serialize};
+
+use super::{Fleets, keys};
+use crate::presence::view::Present;
+use ringfort_base::time;
+use ringfort_kv::list::Range;
+use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
+use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::{Applied, Command, State};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+
+/// Of each part of a device. The list of the bucket has all.
+const KEYS_SHOWN: usize = 20;
+
+/// A definition in JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Document {
+    /// PEM text.
+    pub keys: Vec<String>,
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+    pub rate: Option<u32>,
+    /// Bytes that a device may write in an hour; 0 is no limit. Without it a fleet keeps its volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FleetView {
+    pub name: String,
+    pub keys: Vec<String>,
+    pub fingerprints: Vec<String>,
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+    pub rate: u32,
+    #[serde(default)]
+    pub volume: u64,
+    pub blocked: usize,
+    /// Of patterns that open nothing now.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceView {
+    pub fleet: String,
+    pub id: String,
+    pub blocked: bool,
+    pub parts: Vec<PartView>,
+}
+
+/// Where one pattern leads for a device.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartView {
+    pub bucket: String,
+    pub prefix: String,
+    pub is_one_key: bool,
+    pub read: bool,
+    pub write: bool,
+    pub keys: Vec<KeyView>,
+    pub more: bool,
+    pub present: Vec<Present>,
+    /// Why its keys are not known.
+    pub error: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyView {
+    pub key: String,
+    pub size: u64,
+    pub written: String,
+}
+
+/// A line of a backup. A fleet's blocked ids fill as many as they need, and its definition stands in each.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedFleet {
+    name: String,
+    definition: Document,
+    blocked: Vec<String>,
+}
+
+impl Document {
+    fn of(it: &Definition) -> Self {
+        let texts = |patterns: &[Pattern]| patterns.iter().map(ToString::to_string).collect();
+        Self {
+            keys: it.keys.iter().map(keys::write_public).collect(),
+            read: texts(&it.read),
+            write: texts(&it.write),
+            rate: Some(it.rate),
+            volume: None,
+        }
+    }
+
+    fn parse(&self) -> Result<Definition, NodeError> {
+        let invalid = |field: &str, why: String| Reason::Invalid.because(format!("{field}: {why}"));
+        let patterns = |field: &str, texts: &[String]| {
+            texts.iter().map(|text| Pattern::parse(text).map_err(|why| invalid(field, why))).collect::<Result<_, _>>()
+        };
+        let keys = self.keys.iter().map(|text| keys::read_public(text.as_bytes()).map_err(|why| invalid("keys", why)));
+        let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
+        Ok(Definition {
+            keys,
+            read: patterns("read", &self.read)?,
+            write: patterns("write", &self.write)?,
+            rate: self.rate.unwrap_or(RATE_DEFAULT),
+        })
+    }
+}
+
+impl PartView {
+    #[must_use]
+    pub fn rights(&self) -> &'static str {
+        match (self.read, self.write) {
+            (true, true) => "read and write",
+            (true, false) => "read",
+            (false, _) => "write",
+        }
+    }
+}
+
+impl FleetView {
+    fn of(state: &State, name: &str, Fleet { definition, blocked }: &Fleet) -> Self {
+        let Document { keys, read, write, .. } = Document::of(definition);
+        Self {
+            name: name.to_owned(),
+            keys,
+            fingerprints: definition.keys.iter().map(fleet::PublicKey::fingerprint).collect(),
+            read,
+            write,
+            rate: definition.rate,
+            volume: state.fleet_volume(name),
+            blocked: blocked.len(),
+            warnings: state.warnings_of_fleet(definition),
+        }
+    }
+}
+
+impl Fleets {
+    #[must_use]
+    pub fn views(&self) -> Vec<FleetView> {
+        let state = self.control.state();
+        state.sections.fleets.iter().map(|(name, fleet)| FleetView::of(&state, name, fleet)).collect()
+    }
+
+    /// It may have changed at another machine a moment ago.
+    async fn current(&self, name: &str) -> Result<Fleet, NodeError> {
+        self.control.catch_up_if_possible().await;
+        Ok(self.control.state().fleet(name)?.clone())
+    }
+
+    /// # Errors
+    /// There is no such fleet.
+    pub async fn view(&self, name: &str) -> Result<FleetView, NodeError> {
+        let fleet = self.current(name).await?;
+        Ok(FleetView::of(&self.control.state(), name, &fleet))
+    }
+
+    /// Creates a fleet or replaces its definition. Returns whether it is new.
+    ///
+    /// # Errors
+    /// A key or a pattern is wrong.
+    pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+        if document.keys.is_empty() {
+            return Err(Reason::Invalid
+                .because("keys: a fleet needs a public key; `ringfort fleet keygen` makes one")
+                .into());
+        }
+        let definition = document.parse()?;
+        definition.check().map_err(|why| Reason::Invalid.because(why))?;
+        document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
+        // Before the first command, so that a refusal changes nothing.
+        if document.volume.is_some_and(|volume| volume > 0) {
+            self.control.require_level(caller, Level::TWO).await?;
+        }
+        let put = FleetCommand::Put { name: name.to_owned(), definition };
+        let applied = self.control.order(caller, Command::Fleet(put)).await?;
+        if let Some(bytes_per_hour) = document.volume {
+            set_volume(&self.control, caller, name, bytes_per_hour).await?;
+        }
+        Ok(applied == Applied::Made)
+    }
+
+    /// # Errors
+    /// There is no such fleet.
+    pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+        self.current(name).await?;
+        self.control.order(caller, Command::Fleet(FleetCommand::Remove { name: name.to_owned() })).await.map(drop)
+    }
+
+    /// # Errors
+    /// There is no such fleet, an id breaks its rule, or the list is full; then no id is changed.
+    pub async fn set_blocked(
+        &self,
+        caller: &Caller,
+        name: &str,
+        ids: Vec<String>,
+        is_blocked: bool,
+    ) -> Result<(), NodeError> {
+        self.current(name).await?;
+        let name = name.to_owned();
+        let command = if is_blocked { FleetCommand::Block { name, ids } } else { FleetCommand::Unblock { name, ids } };
+        self.control.order(caller, Command::Fleet(command)).await.map(drop)
+    }
+
+    /// A page of the blocked ids, and whether more follow.
+    ///
+    /// # Errors
+    /// There is no such fleet.
+    pub async fn blocked(&self, name: &str, after: &str, limit: usize) -> Result<(Vec<String>, bool), NodeError> {
+        let fleet = self.current(name).await?;
+        let mut ids = fleet.blocked.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        Ok((ids.by_ref().take(limit).cloned().collect(), ids.next().is_some()))
+    }
+
+    /// Any valid id is a device, because the cluster keeps no list of them.
+    ///
+    /// # Errors
+    /// There is no such fleet, or the id breaks its rule.
+    pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
+        let Fleet { definition, blocked } = self.current(name).await?;
+        fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
+        let mut parts = Vec::new();
+        let is_first =
+            |(place, pattern): &(usize, &Pattern)| definition.patterns().position(|it| it == *pattern) == Some(*place);
+        let own: Vec<&Pattern> =
+            definition.patterns().enumerate().filter(is_first).map(|(_, it)| it).filter(|it| it.has_id()).collect();
+        for pattern in own {
+            let (area, read, write) =
+                (pattern.area(id), definition.read.contains(pattern), definition.write.contains(pattern));
+            let mut part = PartView {
+                bucket: area.bucket,
+                prefix: area.prefix,
+                is_one_key: pattern.is_one_key(),
+                read,
+                write,
+                ..PartView::default()
+            };
+            part.error = Box::pin(self.fill(&mut part)).await.err().map(|error| error.to_string());
+            parts.push(part);
+        }
+        Ok(DeviceView { fleet: name.to_owned(), id: id.to_owned(), blocked: blocked.contains(id), parts })
+    }
+
+    async fn fill(&self, part: &mut PartView) -> Result<(), NodeError> {
+        let PartView { bucket, prefix, is_one_key, .. } = &*part;
+        let range = Range { prefix: prefix.as_bytes().to_vec(), after: Vec::new(), way: Way::Forward };
+        let mut listed = self.keys.list(bucket, range, KEYS_SHOWN + 1).await?.keys;
+        listed.retain(|it| !is_one_key || it.key == prefix.as_bytes());
+        part.present = match (self.presence.bucket_names().contains(bucket), is_one_key) {
+            (false, _) => Vec::new(),
+            (true, true) => self.presence.get(bucket, prefix).await?.into_iter().collect(),
+            (true, false) => self.presence.list(bucket, prefix, "", KEYS_SHOWN).await?.ids,
+        };
+        part.more = listed.len() > KEYS_SHOWN;
+        let view = |it: &ringfort_kv::list::Listed| KeyView {
+            key: String::from_utf8_lossy(&it.key).into_owned(),
+            size: it.size,
+            written: time::rfc3339(it.at_ms),
+        };
+        part.keys = listed.iter().take(KEYS_SHOWN).map(view).collect();
+        Ok(())
+    }
+}
+
+async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_hour: u64) -> Result<(), NodeError> {
+    // Below level 2 no fleet has a limit.
+    if bytes_per_hour == 0 && control.state().level() < Level::TWO {
+        return Ok(());
+    }
+    let command = FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour };
+    control.order(caller, Command::Fleet(command)).await.map(drop)
+}
+
+/// The lines of all fleets for a backup.
+pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
+    state.sections.fleets.iter().flat_map(|(name, Fleet { definition, blocked })| {
+        let mut ids = blocked.iter();
+        // Release 0.3.0 reads no `volume`, and none of its fleets has a limit.
+        let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
+        (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
+            name: name.clone(),
+            definition: Document { volume, ..Document::of(definition) },
+            blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
+        })
+    })
+}
+
+/// The commands that bring fleets back, and the fleets that are here already with keys. Their definition stays, and they get
+/// the blocks too.
+fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand>, Vec<String>), NodeError> {
+    let (mut commands, mut kept) = (Vec::new(), Vec::new());
+    for lines in saved.chunk_by(|one, next| one.name == next.name) {
+        let Some(SavedFleet { name, definition, .. }) = lines.first() else { continue };
+        let bytes_per_hour = definition.volume.unwrap_or(0);
+        let definition = definition.parse()?;
+        let known = state.fleet(name).ok().filter(|known| !known.definition.keys.is_empty());
+        let put = |definition| FleetCommand::Put { name: name.clone(), definition };
+        // The keys come last, so that a blocked device is at no time let in.
+        if known.is_none() {
+            commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
+            let needs_volume = bytes_per_hour > 0 || state.level().max(definition.level()) >= Level::TWO;
+            commands.extend(needs_volume.then(|| FleetCommand::SetVolume { name: name.clone(), bytes_per_hour }));
+        }
+        commands.extend(lines.iter().map(|line| FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }));
+        match known {
+            None => commands.push(put(definition)),
+            Some(known) => kept.extend((*known.definition != definition).then(|| format!("fleet {name}"))),
+        }
+    }
+    Ok((commands, kept))
+}
+
+/// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are here.
+pub(crate) fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
+    let mut copy = state.clone();
+    for command in plan_restore(state, saved)?.0 {
+        copy.apply(Command::Fleet(command))?;
+    }
+    Ok(())
+}
+
+/// Brings fleets back. Returns those whose definition stays as it is here.
+pub async fn restore(control: &Control, caller: &Caller, saved: &[SavedFleet]) -> Result<Vec<String>, NodeError> {
+    let (commands, kept) = plan_restore(&control.state(), saved)?;
+    for command in commands {
+        control.recheck(caller)?;
+        control.order(caller, Command::Fleet(command)).await?;
+    }
+    Ok(kept)
+}

@@ -1,0 +1,74 @@
+//! The names of a table's columns, and which of them make the key.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use crate::import::layout;
+use crate::import::text::refused;
+
+/// In `--key`, the number of the row.
+pub const ROW_NUMBER: &str = ":row";
+/// Stands between the parts of a key.
+const JOINT: &str = "/";
+/// Renamed columns that a note names.
+const RENAMED_SHOWN: usize = 5;
+
+/// Gives each repeated name the column's number, and returns a note on it. It leaves a row alone that does not look like a
+/// header, so that the file is refused.
+pub fn make_distinct(columns: &mut [String]) -> Option<String> {
+    let named = columns.iter().filter(|name| !name.is_empty()).count();
+    let mut taken: BTreeSet<String> = columns.iter().cloned().collect();
+    let mut seen = BTreeSet::new();
+    let repeats_number = columns.iter().any(|name| !seen.insert(name) && layout::is_number(name));
+    if repeats_number || named * 2 <= columns.len() {
+        return None;
+    }
+    let mut seen = BTreeSet::new();
+    let mut renamed = Vec::new();
+    for (number, name) in (1..).zip(columns.iter_mut()) {
+        if seen.insert(name.clone()) {
+            continue;
+        }
+        let mut new = format!("{}_{number}", if name.is_empty() { "column" } else { name.as_str() });
+        while !taken.insert(new.clone()) {
+            new.push('_');
+        }
+        let what = if name.is_empty() { "has no name".to_owned() } else { format!("repeats the name `{name}`") };
+        renamed.push(format!("column {number} {what}, so it is stored as `{new}`"));
+        *name = new;
+    }
+    let more = renamed.len().checked_sub(RENAMED_SHOWN).filter(|more| *more > 0);
+    renamed.truncate(RENAMED_SHOWN);
+    renamed.extend(more.map(|more| format!("{more} more columns are renamed in the same way")));
+    (!renamed.is_empty()).then(|| format!("{}; if these are values, the file lacks a header row", renamed.join("; ")))
+}
+
+/// A part of a table's key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyPart {
+    Column(usize),
+    RowNumber,
+}
+
+/// Reads `--key`: the name of a column, or else several names with commas between them.
+///
+/// # Errors
+/// The header lacks one of them.
+pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
+    let Some(key) = key else { return Ok(vec![KeyPart::Column(0)]) };
+    let part = |name: &str| {
+        let column = columns.iter().position(|column| column == name).map(KeyPart::Column);
+        column.or((name == ROW_NUMBER).then_some(KeyPart::RowNumber))
+    };
+    if let Some(whole) = part(key) {
+        return Ok(vec![whole]);
+    }
+    let missing =
+        |name: &str| refused(format!("there is no column `{name}`; the header row has: {}", columns.join(", ")));
+    key.split(',').map(|name| part(name).or_else(|| part(name.trim())).ok_or_else(|| missing(name.trim()))).collect()
+}
+
+/// The key of a row. It is empty, and so refused, if all parts are.
+pub fn join(parts: &[String]) -> Vec<u8> {
+    if parts.iter().all(String::is_empty) { Vec::new() } else { parts.join(JOINT).into_bytes() }
+}

@@ -1,0 +1,187 @@
+//! The lines of an export: how they are written, and how an import and a restore read them.
+//!
+//! ```text
+//! {"key":"a","value":{"x":1}}                                       a JSON value
+//! {"key_b64":"/w==","value_b64":"…","content_type":"image/png"}    bytes; "content_encoding" where they are coded
+//! {"key":"b","value":1,"expires":"2026-12-18T18:00:00.000Z"}        a value that ends by itself
+//! {"key":"c","siblings":[{"value":1},{"value":2}]}                  concurrent values
+//! ```
+//! The first line also has the definition of its bucket, as `"bucket"`, where that is not the usual one.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::import::rows::{Entry, Wrong, fields_of, key_candidates};
+use crate::import::text::refused;
+use ringfort_base::codec::Blob;
+use ringfort_base::{codec, time};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
+use ringfort_proto::typed_time::{FORMS, Period};
+
+const JSON: &str = "application/json";
+
+/// A line.
+#[derive(Serialize, Deserialize, Default)]
+#[serde(deny_unknown_fields)]
+struct Line<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_b64: Option<String>,
+    #[serde(borrow, default, deserialize_with = "also_null", skip_serializing_if = "Option::is_none")]
+    value: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_b64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_encoding: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<String>,
+    #[serde(borrow, default, skip_serializing_if = "Vec::is_empty")]
+    siblings: Vec<Line<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bucket: Option<Origin>,
+}
+
+/// The bucket that an export was made of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    #[serde(flatten)]
+    pub definition: Definition,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub strong_fields: BTreeSet<String>,
+}
+
+/// `null` is a value, not the lack of one.
+fn also_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
+    <&RawValue>::deserialize(deserializer).map(Some)
+}
+
+/// What becomes of a JSON value that has line ends, or spaces around it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Spacing {
+    /// It stays JSON, for the programs that read an export.
+    Flattened,
+    /// It is written as bytes. A device may check a signature or a hash of a restored value.
+    Exact,
+}
+
+/// Writes the live values of a key; nothing where there are none.
+pub fn write(
+    key: &Key,
+    live: &[&Sibling],
+    now_ms: u64,
+    (bucket, spacing): (Option<&Origin>, Spacing),
+    to: &mut Vec<u8>,
+) -> io::Result<()> {
+    let values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
+    let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
+        one_line(sibling, kind, &body.0)
+            .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
+    };
+    let texts: Vec<_> = values.iter().map(as_json).collect();
+    let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {
+        let bytes = text.is_none().then(|| codec::base64(&body.0));
+        Line {
+            value: text.as_deref(),
+            content_type: bytes.is_some().then(|| (*kind).to_owned()),
+            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
+            value_b64: bytes,
+            expires: sibling.expires_ms.map(time::rfc3339),
+            ..Line::default()
+        }
+    });
+    let Some(first) = lines.next() else { return Ok(()) };
+    let (key, key_b64) = match key.as_text() {
+        Some(text) => (Some(text.to_owned()), None),
+        None => (None, Some(codec::base64(key.as_bytes()))),
+    };
+    let mut siblings: Vec<_> = lines.collect();
+    let line = if siblings.is_empty() {
+        Line { key, key_b64, bucket: bucket.cloned(), ..first }
+    } else {
+        siblings.insert(0, first);
+        Line { key, key_b64, siblings, bucket: bucket.cloned(), ..Line::default() }
+    };
+    serde_json::to_writer(&mut *to, &line)?;
+    to.push(b'\n');
+    Ok(())
+}
+
+/// A JSON value on one line. Outside of its texts, where none can be, a line end is as good as a space.
+fn one_line(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
+    let json = Some(body).filter(|_| content_type == JSON && sibling.coding().is_empty());
+    let json: &RawValue = serde_json::from_slice(json?).ok()?;
+    RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
+}
+
+/// Refuses a file whose first value is no line of an export: then the name of its key is missing.
+///
+/// # Errors
+/// One sentence with the fields that could be it.
+pub fn check_first(text: &[u8]) -> io::Result<()> {
+    match fields_of(text) {
+        Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
+            let names = key_candidates(&fields);
+            Err(refused(format!("this is no export of ringfort; say which field is the key (`--key`): {names}")))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Reads a line, and the definition of its bucket where it has one.
+///
+/// # Errors
+/// Where it is, and what is wrong.
+pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> {
+    let wrong = |reason: &str| (1, reason.to_owned());
+    let mut line: Line<'_> = serde_json::from_slice(text)
+        .map_err(|error| ((error.column() as u64).max(1), format!("not a line of an export: {error}")))?;
+    let key = match (line.key.take(), line.key_b64.take()) {
+        (Some(key), None) => key.into_bytes(),
+        (None, Some(key)) => codec::from_base64(&key).ok_or_else(|| wrong("`key_b64` is not base64"))?,
+        (Some(_), Some(_)) | (None, None) => return Err(wrong("one of `key` and `key_b64` is needed")),
+    };
+    let key = Key::new(key).map_err(|error| (1, error.to_string()))?;
+    let definition = line.bucket.take();
+    let siblings = std::mem::take(&mut line.siblings);
+    let values = if siblings.is_empty() { vec![line] } else { siblings };
+    let values = values.into_iter().filter_map(|value| action(value, now_ms).transpose()).collect::<Result<_, _>>()?;
+    Ok((Entry { key, values }, definition))
+}
+
+/// What is stored of a value; nothing where it has ended.
+fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
+    let wrong = |reason: String| (1, reason);
+    let ttl_ms = match &line.expires {
+        Some(text) => {
+            let expires = Period::parse(text).ok_or_else(|| wrong(format!("`expires` is not {FORMS}")))?;
+            match expires.first_ms.checked_sub(now_ms) {
+                Some(0) | None => return Ok(None),
+                left => left,
+            }
+        }
+        None => None,
+    };
+    let (content_type, body) = match (line.value, line.value_b64) {
+        (Some(value), None) => (JSON.to_owned(), Blob(value.get().as_bytes().to_vec().into())),
+        (None, Some(value)) => {
+            let (kind, coding) = (line.content_type.unwrap_or_default(), line.content_encoding.unwrap_or_default());
+            // Checked on its own: with a line feed in it the rest would pass for a coding.
+            check_content_type(&kind).map_err(|bad| wrong(bad.to_string()))?;
+            let content_type = coding::join(&kind, &coding).map_err(|bad| wrong(bad.to_string()))?;
+            let body = codec::from_base64(&value).ok_or_else(|| wrong("`value_b64` is not base64".to_owned()))?;
+            (content_type, Blob(body.into()))
+        }
+        (Some(_), Some(_)) | (None, None) => {
+            return Err(wrong("one of `value` and `value_b64` is needed".to_owned()));
+        }
+    };
+    Ok(Some(Action::Put { content_type, body, ttl_ms }))
+}

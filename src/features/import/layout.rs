@@ -1,0 +1,396 @@
+//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with an unnamed first column.
+//!
+//! A first row that fits the rows below it is always the header. Any other layout is taken only if the sample leaves no doubt,
+//! because a wrong guess stores wrong data without an error.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::io::BufRead;
+
+use crate::import::rows::Shape;
+use crate::import::table;
+use crate::import::table::{SAMPLE_ROWS, SEPARATORS, Table};
+use crate::import::text::refused;
+
+/// Title lines that are found without `skip_lines`.
+const TITLE_LINES_MAX: u32 = 30;
+/// How programs write a missing value.
+const MISSING: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
+/// A column with one of these names is a counter, so rising numbers in the first column belong to it.
+const COUNTERS: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
+
+/// The advice for a file whose first row may not be its header.
+pub const SKIP_ADVICE: &str = "if the header is further down, say how many lines are above it (`--skip-lines`)";
+
+/// The beginning of a file.
+#[derive(Clone, Copy)]
+pub struct Sample<'t> {
+    pub text: &'t [u8],
+    /// The file ends here, so the last row is complete.
+    pub is_whole: bool,
+    /// The number of its first line.
+    pub line: u64,
+}
+
+/// Where the table is.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Layout {
+    pub separator: u8,
+    /// Lines of the sample above the header.
+    pub title_lines: u32,
+    /// Empty columns left of the table.
+    pub margin: usize,
+    /// The header lacks the name of the first column, as R writes it.
+    pub lacks_first_name: bool,
+    /// Columns with values right of the header's last name.
+    pub unnamed_columns: usize,
+}
+
+/// A row of the sample.
+struct Record {
+    fields: Vec<String>,
+    begins_quoted: bool,
+    /// The reader removed a space after each separator.
+    is_spaced: bool,
+}
+
+impl Record {
+    /// Fields up to the last one with text.
+    fn width(&self) -> usize {
+        self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
+    }
+
+    fn filled(&self) -> usize {
+        self.fields.iter().filter(|field| !field.is_empty()).count()
+    }
+
+    fn field(&self, at: usize) -> &str {
+        self.fields.get(at).map_or("", |field| field.trim())
+    }
+
+    fn fits(&self, columns: usize) -> bool {
+        self.fields.len() >= columns && self.width() <= columns
+    }
+
+    /// A space follows a separator, as in a sentence.
+    fn is_prose(&self) -> bool {
+        self.is_spaced || self.fields.iter().skip(1).any(|field| field.starts_with(' '))
+    }
+
+    /// Whether it holds two or more distinct names and no value. Only its first columns may be unnamed.
+    fn is_names(&self) -> bool {
+        let mut names = (0..self.width()).map(|at| self.field(at)).skip_while(|name| name.is_empty());
+        let mut seen = BTreeSet::new();
+        names.all(|name| !is_missing(name) && !is_number(name) && seen.insert(name)) && seen.len() > 1
+    }
+
+    /// Whether a column has a name in this row, and only numbers in the rows below.
+    fn heads_numbers(&self, below: &[Record]) -> bool {
+        let width = self.width();
+        (0..width).filter(|at| !self.field(*at).is_empty()).any(|at| {
+            let column = below.iter().filter(|row| row.fits(width)).map(|row| row.field(at));
+            let mut values = column.filter(|value| !is_missing(value)).peekable();
+            values.peek().is_some() && values.all(is_number)
+        })
+    }
+}
+
+fn is_missing(field: &str) -> bool {
+    MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing))
+}
+
+/// A number, date or time in any usual spelling.
+pub fn is_number(field: &str) -> bool {
+    field.trim_start_matches(['+', '-', '.']).starts_with(|first: char| first.is_ascii_digit())
+        && field.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,:/ %eETZ".contains(&byte))
+}
+
+impl Sample<'_> {
+    fn records(self, separator: u8) -> Vec<Record> {
+        let Ok(mut table) = Table::with_header(self.text, separator, 1) else { return Vec::new() };
+        let mut records = Vec::new();
+        // What is wrong with the file is reported when it is read.
+        while records.len() <= SAMPLE_ROWS
+            && let Ok(Some(_)) = table.next_row()
+        {
+            let fields = table.fields();
+            let (begins_quoted, is_spaced) = (fields.begins_quoted(), table.is_spaced());
+            records.push(Record { fields: fields.iter().map(str::to_owned).collect(), begins_quoted, is_spaced });
+        }
+        if !self.is_whole && records.len() > 1 {
+            records.pop();
+        }
+        records
+    }
+
+    fn below(mut self, lines: u32, shape: &Shape) -> io::Result<Self> {
+        skip_lines(&mut self.text, lines, shape)?;
+        Ok(Self { line: self.line + u64::from(lines), ..self })
+    }
+}
+
+/// Skips lines, which end with LF, CR LF or CR. A quote in a title line means nothing, but a sheet's row counts as one line.
+///
+/// # Errors
+/// Of the reader.
+pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io::Result<()> {
+    let mut is_quoted = false;
+    while lines > 0
+        && let Some(byte) = text.fill_buf()?.first().copied()
+    {
+        text.consume(1);
+        match byte {
+            b'"' if shape.sheet.is_some() => is_quoted = !is_quoted,
+            b'\r' if text.fill_buf()?.starts_with(b"\n") => {}
+            b'\r' | b'\n' if !is_quoted => lines -= 1,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Finds the table in a sample. `separator` is the one that the user or the file named.
+///
+/// # Errors
+/// The sample allows more than one reading.
+pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<Layout> {
+    let first = separator.map_or_else(|| table::separator_of(sample.text, sample.line), Ok);
+    let records = first.as_ref().map(|separator| sample.records(*separator)).unwrap_or_default();
+    let first_fits = first_fits(&records);
+    let is_list = first_fits && records.first().is_some_and(|header| header.width() == 1);
+    let separators = separator.as_ref().map_or(SEPARATORS.as_slice(), std::slice::from_ref);
+    let other = if first_fits && !is_list { None } else { other_layout(sample, separators, is_list, shape)? };
+    let mut layout = match other {
+        Some(layout) => layout,
+        None => Layout { separator: first?, ..Layout::default() },
+    };
+    let records = sample.below(layout.title_lines, shape)?.records(layout.separator);
+    let margins = records.iter().map(|row| row.fields.iter().take_while(|field| field.is_empty()).count());
+    let margin = margins.min().unwrap_or(0);
+    // Earlier releases stored one empty column under the name "" if another column was the key.
+    let is_kept = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && other.is_none();
+    layout.margin = if is_kept { 0 } else { margin };
+    if other.is_none() && !first_fits {
+        layout.unnamed_columns = unnamed_columns(&records, shape);
+    }
+    Ok(layout)
+}
+
+/// How many columns right of the last name have values. The header of a CSV file must have empty fields for them, because
+/// a row that is longer than its header may have an unquoted separator.
+fn unnamed_columns(records: &[Record], shape: &Shape) -> usize {
+    let Some((header, rows)) = records.split_first() else { return 0 };
+    let widest = rows.iter().map(Record::width).max().unwrap_or(0);
+    let is_aligned = shape.sheet.is_some() || rows.iter().all(|row| row.fields.len() == header.fields.len());
+    let is_mostly_named = header.is_names() && header.filled() * 2 > widest;
+    if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
+}
+
+/// How many lines at the beginning are comments. They begin with `#`, but so do some headers.
+///
+/// # Errors
+/// Both the last of them and the line below it can be the header.
+pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<u32> {
+    let mut rest = sample;
+    // Each comment line, with the number of lines above it.
+    let mut comments = Vec::new();
+    let mut lines = 0;
+    while !rest.text.is_empty() {
+        let next = rest.below(1, shape)?;
+        let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
+        if text.starts_with(b"#") || text.starts_with(b"\"#") {
+            comments.push((lines, Sample { text, is_whole: true, ..rest }));
+        } else if !text.iter().all(|byte| byte.is_ascii_whitespace() || SEPARATORS.contains(byte)) {
+            break;
+        }
+        rest = next;
+        lines += 1;
+    }
+    let Some((above_last, last)) = comments.last().copied().filter(|_| !rest.text.is_empty()) else { return Ok(0) };
+    let Some(separator) = separator.or_else(|| table::separator_of(rest.text, rest.line).ok()) else { return Ok(0) };
+    let records = rest.records(separator);
+    let Some((first, rows)) = records.split_first() else { return Ok(0) };
+    let comments: Vec<_> = comments.iter().filter_map(|(_, line)| line.records(separator).into_iter().next()).collect();
+    match header_among(&comments, first, rows, shape.key.as_deref()) {
+        Some(HeaderAt::Top) => Ok(0),
+        Some(HeaderAt::LastComment) => Ok(above_last),
+        Some(HeaderAt::Below) => Ok(lines),
+        None => Err(refused(format!(
+            "line {} begins with `#`, and both it and line {} may be the header; say how many lines are above the \
+             header (`--skip-lines {}` or `--skip-lines {}`)",
+            last.line,
+            rest.line,
+            last.line - 1,
+            rest.line - 1
+        ))),
+    }
+}
+
+/// Where the header is in a file whose first lines begin with `#`.
+enum HeaderAt {
+    Top,
+    LastComment,
+    Below,
+}
+
+/// `marked` are the lines that begin with `#`, and `first` is the row below them. None if it is uncertain.
+fn header_among(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderAt> {
+    let Some((last, earlier)) = marked.split_last() else { return Some(HeaderAt::Below) };
+    let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
+    let is_as_wide = |line: &Record| first.fits(line.width());
+    let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
+    let is_sentence = |line: &Record| begins_as_text(line) && line.is_prose() && !first.is_prose();
+    if has_key(first) && !marked.iter().any(has_key) {
+        return Some(HeaderAt::Below);
+    }
+    // Such as `#rgb,name` above `#f00,red`: the mark belongs to a name and to keys.
+    let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
+    if are_rows && marked.first().is_some_and(|top| !begins_as_text(top) || !earlier.is_empty()) {
+        return Some(HeaderAt::Top);
+    }
+    if !is_as_wide(last) || is_sentence(last) && first.is_names() {
+        return Some(HeaderAt::Below);
+    }
+    if first.width() == 1 {
+        return match (is_number(first.field(0)) || has_key(last), earlier.is_empty()) {
+            (true, _) => Some(HeaderAt::LastComment),
+            (false, false) => Some(HeaderAt::Below),
+            (false, true) => None,
+        };
+    }
+    let is_header = has_key(last) || !first.is_names() || earlier.is_empty() && !first.heads_numbers(rows);
+    is_header.then_some(HeaderAt::LastComment)
+}
+
+/// Whether the first row can be the header of at least half of the rows.
+fn first_fits(records: &[Record]) -> bool {
+    let Some((header, rows)) = records.split_first() else { return false };
+    let width = header.width();
+    let gaps = header.fields.iter().take(width).skip_while(|name| name.is_empty()).filter(|name| name.is_empty());
+    gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
+}
+
+/// The layout of a file whose first row does not fit, or has one column (`is_list`).
+fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Shape) -> io::Result<Option<Layout>> {
+    let header = if shape.skip_lines.is_none() { header_below(sample, separators, is_list, shape)? } else { None };
+    if let Some(Candidate { layout, is_certain: true }) = header {
+        return Ok(Some(layout));
+    }
+    // In a sheet every name stands above its own column.
+    for separator in separators.iter().copied().filter(|_| shape.sheet.is_none()) {
+        let records = sample.records(separator);
+        let Some((names, rows)) = records.split_first() else { continue };
+        let count = names.fields.len();
+        if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == count + 1) {
+            continue;
+        }
+        if has_row_names(names, rows, separator) {
+            return Ok(Some(Layout { separator, lacks_first_name: true, ..Layout::default() }));
+        }
+        if count > 1 {
+            let (line, fields) = (sample.line, count + 1);
+            return Err(refused(format!(
+                "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or put \
+                 quotes around values that contain {}; {SKIP_ADVICE}",
+                table::shown(separator)
+            )));
+        }
+    }
+    let Some(Candidate { layout, .. }) = header else { return Ok(None) };
+    let (first, line) = (sample.line, sample.line + u64::from(layout.title_lines));
+    Err(refused(format!(
+        "line {first} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
+         the header (`--skip-lines {}`)",
+        line - 1
+    )))
+}
+
+/// A row of names that the rows below it fit.
+#[derive(Clone, Copy)]
+struct Candidate {
+    layout: Layout,
+    is_certain: bool,
+}
+
+/// The first candidate below the first row.
+fn header_below(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Shape) -> io::Result<Option<Candidate>> {
+    let mut above = Vec::new();
+    let mut rest = sample;
+    for title_lines in 1..=TITLE_LINES_MAX {
+        let next = rest.below(1, shape)?;
+        let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
+        above.push(Sample { text, is_whole: true, ..rest });
+        rest = next;
+        let first = rest.text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
+        if first.iter().all(|byte| byte.is_ascii_whitespace() || separators.contains(byte)) {
+            continue;
+        }
+        let mut found = separators.iter().filter_map(|separator| {
+            let widths: Vec<_> = above.iter().map(|line| filled(*line, *separator)).collect();
+            let is_certain = judge(&widths, &rest.records(*separator), is_list)?;
+            Some(Candidate { layout: Layout { separator: *separator, title_lines, ..Layout::default() }, is_certain })
+        });
+        if let Some(candidate) = found.next() {
+            return Ok(Some(Candidate { is_certain: candidate.is_certain && found.next().is_none(), ..candidate }));
+        }
+    }
+    Ok(None)
+}
+
+/// The fields with text in one line. A line with stray quotes is one text.
+fn filled(line: Sample<'_>, separator: u8) -> usize {
+    line.records(separator).first().map_or_else(|| usize::from(line.text.contains(&b'"')), Record::filled)
+}
+
+/// None if the first record is no candidate, else whether it is certainly the header. `above` has the filled fields of each
+/// line above it.
+fn judge(above: &[usize], records: &[Record], is_list: bool) -> Option<bool> {
+    let (header, rows) = records.split_first()?;
+    let (width, names) = (header.width(), header.filled());
+    let fitting = rows.iter().filter(|row| row.fits(width)).count();
+    let titles = above.iter().filter(|filled| **filled > 0).count();
+    if !header.is_names() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {
+        return None;
+    }
+    let is_most = records.len() >= titles;
+    let has_numbers = header.heads_numbers(rows);
+    if is_list && (!is_most || header.is_prose() && !has_numbers) {
+        return None;
+    }
+    // A line of the same width above it may be the real header.
+    if above.contains(&names) {
+        return is_most.then_some(false);
+    }
+    let is_narrower = above.iter().all(|filled| filled * 2 <= names && filled + 2 <= names);
+    let is_set_off = above.last() == Some(&0) && above.iter().all(|filled| *filled < names);
+    let is_named = |at: &usize| !header.field(*at).is_empty();
+    let repeats = rows.iter().any(|row| (0..width).filter(is_named).any(|at| row.field(at) == header.field(at)));
+    let has_rival = (0..rows.len())
+        .filter_map(|at| rows.get(at..)?.split_first())
+        .any(|(row, below)| below.len() > 2 && row.is_names() && row.heads_numbers(below));
+    let is_certain = has_numbers || (is_narrower || is_set_off) && !header.is_prose() && !repeats && !has_rival;
+    (is_certain || is_most).then_some(is_certain)
+}
+
+/// Whether the extra field of each row is certainly a row name in front, and not the result of an unquoted separator.
+fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
+    let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
+    let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
+    let is_distinct = rows.iter().map(|row| row.field(0)).collect::<BTreeSet<_>>().len() == rows.len();
+    let is_quoted = names.begins_quoted && rows.iter().all(|row| row.begins_quoted);
+    let has_points = rows.iter().flat_map(|row| &row.fields).any(|field| field.contains('.') && is_number(field));
+    let is_split = |at: usize| {
+        rows.iter().all(|row| row.field(at).parse::<i64>().is_ok() && row.field(at + 1).parse::<u64>().is_ok())
+    };
+    let count = names.fields.len();
+    let may_be_decimal = separator == b',' && !has_points && (usize::from(is_quoted)..count).any(is_split);
+    if names.filled() < count || !is_distinct {
+        false
+    } else if is_quoted {
+        // One name above two columns of text may as well be a title.
+        is_rising || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
+    } else {
+        let is_counter = COUNTERS.iter().any(|name| names.field(0).eq_ignore_ascii_case(name));
+        count > 1 && is_rising && !may_be_decimal && !is_counter && !rows.iter().any(Record::is_prose)
+    }
+}

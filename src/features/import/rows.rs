@@ -1,0 +1,495 @@
+//! Rows of a file as keys and values: what an import stores, or why it does not.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::io::{BufRead, Read};
+use std::path::Path;
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::import::columns::{KeyPart, ROW_NUMBER};
+use crate::import::layout::{Layout, SKIP_ADVICE, Sample};
+use crate::import::table::{Fields, Table};
+use crate::import::text::{Encoding, Text, ZIP_MAGIC, refused};
+use crate::import::totals::Totals;
+use crate::import::values::Values;
+use crate::import::{columns, exported, layout, table, wrapper};
+use ringfort_base::codec::Blob;
+use ringfort_base::compressed;
+use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+
+/// Columns of an imported CSV file.
+const IMPORT_COLUMNS_MAX: usize = 1024;
+/// Bytes of their names together: the header is control state, which every node holds whole in memory.
+const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
+
+/// A file is refused if fewer than one in this many of its rows can be stored.
+const ONE_ROW_IN: u64 = 10;
+
+/// How the rows of a file are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Columns with a header row.
+    Csv,
+    /// JSON values, one a line.
+    Ndjson,
+}
+
+impl Format {
+    /// The format that a file's extension stands for. A workbook is read as CSV.
+    #[must_use]
+    pub fn by_name(path: &Path) -> Option<Self> {
+        match compressed::inner_extension(path)?.as_str() {
+            "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
+            // These are refused by their content, with advice. Many programs give plain text such a name.
+            "xls" | "xlsb" | "ods" => Some(Self::Csv),
+            "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
+            _ => None,
+        }
+    }
+
+    /// The format that the first bytes of a file show.
+    ///
+    /// # Errors
+    /// With advice, if the sample is neither text nor a workbook.
+    pub fn by_content(sample: &[u8]) -> io::Result<Self> {
+        let head = compressed::head(compressed::gunzipped(sample)?)?;
+        if head.starts_with(ZIP_MAGIC) {
+            return Ok(Self::Csv);
+        }
+        Text::open(head.as_slice(), None)?;
+        // Skips white space, byte order marks and the zero bytes of UTF-16.
+        let first = head.iter().find(|byte| byte.is_ascii_graphic());
+        Ok(if matches!(first, Some(b'{' | b'[')) { Self::Ndjson } else { Self::Csv })
+    }
+}
+
+/// What the sender says of a file; the rest is found in the file itself.
+#[derive(Debug, Clone)]
+pub struct Shape {
+    pub format: Format,
+    /// The field whose text is the key, several with commas between them, or `:row`. `results[].id` also names the array
+    /// with the rows. Without it CSV takes the first column, and JSON values are those of an export.
+    pub key: Option<String>,
+    pub encoding: Option<Encoding>,
+    pub separator: Option<u8>,
+    /// The sheet of a workbook. Without it, the first visible sheet that has data.
+    pub sheet: Option<String>,
+    /// Lines above the header. Without it, title lines are skipped where they are certain.
+    pub skip_lines: Option<u32>,
+}
+
+/// What a row has for the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub key: Key,
+    /// What is stored: several where an export found concurrent values, none where all of them have ended since.
+    pub values: Vec<Action>,
+}
+
+/// The column (CSV: the field; JSON: the character; from 1) and the reason why a row is not stored.
+pub type Wrong = (u64, String);
+
+/// A row that was read.
+#[derive(Debug)]
+pub struct Row {
+    /// The line it begins in, from 1, the header included.
+    pub line: u64,
+    pub entry: Result<Entry, Wrong>,
+}
+
+/// A file, row by row.
+pub struct Rows<R> {
+    source: Source<R>,
+    /// By this the lifetimes of an export's values go.
+    now_ms: u64,
+    /// Of the bucket that an export was made of.
+    definition: Option<exported::Origin>,
+    /// Lines that were skipped before JSON values, whose reader counts from 1.
+    skipped: u64,
+    /// Rows so far, also rejected ones.
+    count: u64,
+}
+
+enum Source<R> {
+    Table { table: Table<Text<R>>, header: Header, totals: Box<Totals> },
+    Keyed { values: Values<Text<R>>, key: String },
+    Exported { values: Values<Text<R>>, is_first: bool },
+}
+
+/// The columns of a table.
+struct Header {
+    columns: Vec<String>,
+    key: Vec<KeyPart>,
+    /// What the report says about the layout.
+    notes: Vec<String>,
+    layout: Layout,
+    /// The file begins with comment lines, so more of them may stand between its rows.
+    has_comments: bool,
+    /// Nobody said where the table is, so rows of totals are looked for too.
+    may_guess: bool,
+    /// The fields of the header row, also empty ones. None in a sheet, where each value stands below its own column.
+    fields: Option<usize>,
+    /// The file has the mark of a spreadsheet, so `="007"` is the text 007.
+    is_marked: bool,
+}
+
+impl<R: Read> Rows<R> {
+    /// Looks at the beginning of a file, and reads the header of a table.
+    ///
+    /// # Errors
+    /// Where it cannot be read, or something that is needed is missing.
+    pub fn open(from: R, shape: &Shape, now_ms: u64) -> io::Result<Self> {
+        let (text, skipped) = open_text(from, shape)?;
+        let source = match (shape.format, &shape.key) {
+            (Format::Csv, _) => open_table(text, shape)?,
+            (Format::Ndjson, Some(key)) => match key.split_once(wrapper::INSIDE) {
+                Some((path, key)) => {
+                    Source::Keyed { values: Values::inside(text, IMPORT_ROW_BYTES_MAX, path), key: key.to_owned() }
+                }
+                None => Source::Keyed { values: Values::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() },
+            },
+            (Format::Ndjson, None) => {
+                Source::Exported { values: Values::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
+            }
+        };
+        Ok(Self { source, now_ms, definition: None, skipped: skipped.into(), count: 0 })
+    }
+
+    /// What the report says about the layout, and about the rows so far.
+    pub fn notes(&self) -> Vec<String> {
+        let Source::Table { header, totals, .. } = &self.source else { return Vec::new() };
+        header.notes.iter().cloned().chain(totals.notes()).collect()
+    }
+
+    /// The names of a table's columns; none for JSON.
+    pub fn columns(&self) -> &[String] {
+        match &self.source {
+            Source::Table { header, .. } => &header.columns,
+            Source::Keyed { .. } | Source::Exported { .. } => &[],
+        }
+    }
+
+    /// The definition of the bucket that an export was made of, once its row was read.
+    pub fn take_definition(&mut self) -> Option<exported::Origin> {
+        self.definition.take()
+    }
+
+    /// The next row that is not empty.
+    ///
+    /// # Errors
+    /// Where the file cannot be read any further.
+    pub fn next_row(&mut self) -> io::Result<Option<Row>> {
+        let read = match &mut self.source {
+            Source::Table { table, header, totals } => next_data_row(table, header, totals)?,
+            Source::Keyed { values, .. } | Source::Exported { values, .. } => values.next_value()?,
+        };
+        let Some(table::Row { line, is_too_long }) = read else { return Ok(None) };
+        self.count += 1;
+        let entry = match &mut self.source {
+            _ if is_too_long => {
+                let is_exported = matches!(self.source, Source::Exported { .. });
+                let mib = if is_exported { EXPORTED_LINE_BYTES_MAX } else { IMPORT_ROW_BYTES_MAX } >> 20;
+                Err((1, format!("the row has more than {mib} MiB; is a line end or a closing quote missing?")))
+            }
+            Source::Table { table, header, .. } => row_of(header, table.fields(), self.count),
+            Source::Keyed { values, key } => keyed(key, values.text(), self.count),
+            Source::Exported { values, is_first } => {
+                if std::mem::take(is_first) {
+                    exported::check_first(values.text())?;
+                }
+                exported::read(values.text(), self.now_ms).map(|(entry, definition)| {
+                    self.definition = definition.or(self.definition.take());
+                    entry
+                })
+            }
+        };
+        Ok(Some(Row { line: line + self.skipped, entry: entry.and_then(within_limits) }))
+    }
+
+    /// The text of the row that was read last.
+    pub fn text(&self) -> String {
+        match &self.source {
+            Source::Table { table, .. } => {
+                let mut line = csv::WriterBuilder::new().delimiter(table.separator()).from_writer(Vec::new());
+                let written = line.write_record(table.fields().iter()).and_then(|()| Ok(line.flush()?));
+                let bytes = written.ok().and_then(|()| line.into_inner().ok()).unwrap_or_default();
+                String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned()
+            }
+            Source::Keyed { values, .. } | Source::Exported { values, .. } => {
+                String::from_utf8_lossy(values.text()).into_owned()
+            }
+        }
+    }
+}
+
+/// The text of a file, and how many lines above JSON values were skipped.
+pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>, u32)> {
+    let mut text = Text::open(from, shape.encoding)?;
+    let skipped = shape.skip_lines.filter(|_| shape.format == Format::Ndjson).unwrap_or(0);
+    layout::skip_lines(&mut text, skipped, shape)?;
+    text.sample()?;
+    Ok((text, skipped))
+}
+
+/// Reads the next row that is neither a comment nor a total.
+fn next_data_row(
+    table: &mut Table<impl BufRead>,
+    header: &Header,
+    totals: &mut Totals,
+) -> io::Result<Option<table::Row>> {
+    while let Some(row) = table.next_row()? {
+        let fields = table.fields();
+        let may_be_comment = header.has_comments || fields.len() < header.columns.len();
+        if let Some(comment) = fields.get(0).filter(|first| may_be_comment && first.starts_with("# ")) {
+            totals.note_comment(row.line, comment);
+        } else if row.is_too_long || !totals.is_total(row.line, fields, header.may_guess) {
+            return Ok(Some(row));
+        }
+    }
+    Ok(None)
+}
+
+fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
+    let sizes = entry.values.iter().map(|value| match value {
+        Action::Put { body, .. } => body.0.len(),
+        Action::Delete | Action::Patch(_) => 0,
+    });
+    match sizes.max() {
+        Some(len) if len > VALUE_BYTES_MAX => {
+            Err((1, format!("the value has {len} bytes; {VALUE_BYTES_MAX} are possible")))
+        }
+        Some(_) | None => Ok(entry),
+    }
+}
+
+/// Why a file is refused of which no row or hardly a row can be stored.
+pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<String> {
+    let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
+    match rows - rejected {
+        0 if rows == 1 => Some(String::new()),
+        0 => Some(format!("; the other {} rows cannot be stored either{advice}", rows.checked_sub(1)?)),
+        fit if fit * ONE_ROW_IN < rows => Some(format!("; only {fit} of {rows} rows could be stored{advice}")),
+        _ => None,
+    }
+}
+
+fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>> {
+    let (named, named_len) = named_separator(text.fill_buf()?);
+    text.consume(named_len);
+    let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
+    layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
+    let separator = shape.separator.or(named);
+    let (begin, is_whole) = text.sample()?;
+    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + 1 };
+    let comments = if shape.skip_lines.is_none() { layout::comment_lines(sample, separator, shape)? } else { 0 };
+    layout::skip_lines(&mut text, comments, shape)?;
+    let (begin, is_whole) = text.sample()?;
+    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + u64::from(comments) + 1 };
+    let layout = layout::find(sample, separator, shape)?;
+    let line = sample.line + u64::from(layout.title_lines);
+    layout::skip_lines(&mut text, layout.title_lines, shape)?;
+    let is_marked = text.is_marked();
+    let mut table = match shape.sheet {
+        Some(_) => Table::of_sheet(text, line),
+        None => Table::with_header(text, layout.separator, line)?,
+    };
+    if table.next_row()?.is_none_or(|row| row.is_too_long) {
+        return Err(refused(format!(
+            "line {line}: the first row must have the names of the columns, and there is none"
+        )));
+    }
+    let name = |name: &str| if is_marked { shown(name) } else { name.to_owned() };
+    let unnamed = layout.lacks_first_name.then(String::new);
+    let mut columns: Vec<String> =
+        unnamed.into_iter().chain(table.fields().iter().skip(layout.margin).map(name)).collect();
+    // Columns that were used once and emptied.
+    while columns.last().is_some_and(String::is_empty) {
+        columns.pop();
+    }
+    let mut notes = Vec::new();
+    if layout.title_lines + comments > 0 {
+        notes.push(format!("line {line} is the header; the text above it was skipped"));
+    }
+    if layout.lacks_first_name {
+        notes.push(
+            "the header has no name for the first column, so that column is stored under the name \"\"".to_owned(),
+        );
+    }
+    if layout.unnamed_columns > 0 {
+        let first = columns.len() + 1;
+        notes.push(format!(
+            "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other names \
+             stand above their values"
+        ));
+        columns.extend((first..first + layout.unnamed_columns).map(|number| format!("column_{number}")));
+    }
+    check_size(&columns)?;
+    notes.extend(columns::make_distinct(&mut columns));
+    check_header(&columns)?;
+    let key = columns::key_parts(shape.key.as_deref(), &columns)?;
+    let fields = shape.sheet.is_none().then_some(table.fields().len());
+    let may_guess = shape.skip_lines.is_none();
+    let header = Header { columns, key, notes, layout, has_comments: comments > 0, may_guess, fields, is_marked };
+    Ok(Source::Table { table, header, totals: Box::default() })
+}
+
+/// `sep=;`, which some programs write before the header for a spreadsheet, and its length.
+fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
+    let Some((first, behind)) = text.split_at_checked(4) else { return (None, 0) };
+    match (first.eq_ignore_ascii_case(b"sep="), behind) {
+        (true, [separator, b'\r', b'\n', ..]) => (Some(*separator), 7),
+        (true, [separator, b'\n', ..]) => (Some(*separator), 6),
+        _ => (None, 0),
+    }
+}
+
+fn check_size(columns: &[String]) -> io::Result<()> {
+    let (count, bytes) = (columns.len(), columns.iter().map(String::len).sum::<usize>());
+    if count > IMPORT_COLUMNS_MAX {
+        return Err(refused(format!("the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible")));
+    }
+    if bytes > IMPORT_HEADER_BYTES_MAX {
+        return Err(refused(format!("the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible")));
+    }
+    Ok(())
+}
+
+/// Whether these can be the columns of a bucket.
+///
+/// # Errors
+/// Where there are too many, or two of one name.
+pub fn check_header(columns: &[String]) -> io::Result<()> {
+    check_size(columns)?;
+    let mut places = BTreeMap::new();
+    for (at, column) in columns.iter().enumerate() {
+        if let Some(before) = places.insert(column, at) {
+            let (first, second) = (before + 1, at + 1);
+            let same = format!("columns {first} and {second} of the header row have the same name, `{column}`");
+            return Err(refused(format!("{same}; {SKIP_ADVICE}")));
+        }
+    }
+    Ok(())
+}
+
+/// A row as one JSON object of strings in header order.
+fn row_of(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Wrong> {
+    let (columns, margin) = (&header.columns, header.layout.margin);
+    let width = margin + columns.len();
+    let misfit = |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
+    let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());
+    if fields.len() < width {
+        return Err(misfit(fields.len()));
+    }
+    // Such as a remark beside a table. A row that is longer than the header row may have an unquoted separator.
+    let unnamed: Vec<_> =
+        (width..fields.len()).filter(has_text).map(|at| (at, format!("column_{}", at - margin + 1))).collect();
+    let is_aligned = header.fields.is_none_or(|count| count == fields.len());
+    let are_few = columns.len() >= unnamed.len().max(2) && !unnamed.iter().any(|(_, name)| columns.contains(name));
+    if let Some((at, _)) = unnamed.first().filter(|_| !is_aligned || !are_few) {
+        return Err(misfit(*at));
+    }
+    if let Some(at) = (0..margin).find(has_text) {
+        return Err((to_u64(at) + 1, "the header has no name for this column".to_owned()));
+    }
+    let text = |field: &str| if header.is_marked { shown(field) } else { field.to_owned() };
+    let mut body = vec![b'{'];
+    let beside = unnamed.iter().filter_map(|(at, name)| Some((name, fields.get(*at)?)));
+    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).chain(beside).enumerate() {
+        let wrong = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
+        if at > 0 {
+            body.push(b',');
+        }
+        serde_json::to_writer(&mut body, column).map_err(wrong)?;
+        body.push(b':');
+        serde_json::to_writer(&mut body, &text(field)).map_err(wrong)?;
+    }
+    body.push(b'}');
+    let part = |part: &KeyPart| match part {
+        KeyPart::Column(at) => text(fields.get(margin + at).unwrap_or_default()),
+        KeyPart::RowNumber => number.to_string(),
+    };
+    let key_at = if let Some(KeyPart::Column(at)) = header.key.first() { margin + at } else { 0 };
+    let key = Key::new(columns::join(&header.key.iter().map(part).collect::<Vec<_>>()))
+        .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
+    Ok(Entry { key, values: vec![json(body)] })
+}
+
+/// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
+fn shown(field: &str) -> String {
+    let text = field.strip_prefix("=\"").and_then(|field| field.strip_suffix('"'));
+    text.map_or_else(|| field.to_owned(), |text| text.replace("\"&\"", "").replace("\"\"", "\""))
+}
+
+/// A JSON value as it is stored.
+pub fn json(body: Vec<u8>) -> Action {
+    Action::Put { content_type: "application/json".to_owned(), body: Blob(body.into()), ttl_ms: None }
+}
+
+/// A JSON value with its key in a field: stored byte for byte.
+fn keyed(key: &str, text: &[u8], number: u64) -> Result<Entry, Wrong> {
+    let key = key_of(&fields_of(text)?, key, number).map_err(|reason| (1, reason))?;
+    Ok(Entry { key, values: vec![json(text.to_vec())] })
+}
+
+/// The key of the JSON row with this number. `key` names one field, or else several with commas between them.
+pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
+    let part = |name: &str| match find(fields, name) {
+        Some(value) => scalar(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
+        None if name == ROW_NUMBER => Ok(number.to_string()),
+        None => Err(format!("there is no field `{name}`")),
+    };
+    let parts = if key.contains(',') && find(fields, key).is_none() {
+        key.split(',').map(str::trim).map(part).collect::<Result<_, _>>()?
+    } else {
+        vec![part(key)?]
+    };
+    Key::new(columns::join(&parts)).map_err(|error| error.to_string())
+}
+
+type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
+
+/// The fields of a JSON object.
+pub fn fields_of(text: &[u8]) -> Result<JsonFields<'_>, Wrong> {
+    serde_json::from_slice(text).map_err(|error| {
+        let what = if error.is_data() { "not a JSON object" } else { "not JSON" };
+        (to_u64(error.column()).max(1), format!("{what}: {error}"))
+    })
+}
+
+/// A field by its name, or by a path such as `device.serial`.
+fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
+    if let Some(value) = fields.get(path) {
+        return Some(value);
+    }
+    let (name, rest) = path.split_once('.')?;
+    find(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
+}
+
+/// A text or number as a key. MongoDB writes its own types as objects: `{"$oid": "…"}`.
+fn scalar(value: &RawValue) -> Option<String> {
+    match serde_json::from_str(value.get()).ok()? {
+        Value::String(text) => Some(text),
+        // As written: a whole number may have more digits than any type of ours.
+        Value::Number(_) if value.get().bytes().all(|byte| byte.is_ascii_digit()) => Some(value.get().to_owned()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Object(object) => match object.into_iter().next()? {
+            (name, Value::String(text)) if name.starts_with('$') => Some(text),
+            _ => None,
+        },
+        Value::Null | Value::Bool(_) | Value::Array(_) => None,
+    }
+}
+
+/// The fields that could be a key.
+pub fn key_candidates(fields: &JsonFields<'_>) -> String {
+    let names = fields.iter().filter(|(_, value)| scalar(value).is_some()).map(|(name, _)| name.as_str());
+    names.take(10).collect::<Vec<_>>().join(", ")
+}
+
+pub(super) fn to_u64(number: usize) -> u64 {
+    number as u64
+}

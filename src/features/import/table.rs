@@ -1,0 +1,263 @@
+//! Rows of a CSV file. A reader of our own: the crate `csv` takes a quote that is never closed, or text behind a closing
+//! one, for content without a word, and names the wrong line where lines end with CR LF.
+
+use std::io;
+use std::io::BufRead;
+
+use crate::import::layout::SKIP_ADVICE;
+use crate::import::text::refused;
+use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
+
+/// What may stand between columns.
+pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+
+/// Rows of a sample that are compared.
+pub const SAMPLE_ROWS: usize = 50;
+
+/// A file of rows.
+pub struct Table<R> {
+    from: R,
+    separator: u8,
+    /// Of the next byte, from 1.
+    line: u64,
+    /// The last byte was a CR, which ended a row: a LF behind it belongs to it.
+    after_cr: bool,
+    /// A space stands behind each separator and belongs to no field.
+    is_spaced: bool,
+    /// Rows of a sheet are counted, not lines.
+    is_sheet: bool,
+    fields: Fields,
+}
+
+/// The fields of one row, one behind the other.
+#[derive(Debug, Default)]
+pub struct Fields {
+    text: Vec<u8>,
+    ends: Vec<usize>,
+    begins_quoted: bool,
+}
+
+impl Fields {
+    /// How many there are.
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// One of them.
+    pub fn get(&self, at: usize) -> Option<&str> {
+        let begin = at.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied())?;
+        std::str::from_utf8(self.text.get(begin..*self.ends.get(at)?)?).ok()
+    }
+
+    /// All of them.
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        (0..self.len()).filter_map(|at| self.get(at))
+    }
+
+    /// Whether the first one was in quotes.
+    pub fn begins_quoted(&self) -> bool {
+        self.begins_quoted
+    }
+
+    fn clear(&mut self) {
+        self.text.clear();
+        self.ends.clear();
+        self.begins_quoted = false;
+    }
+
+    fn end(&mut self) {
+        self.ends.push(self.text.len());
+    }
+}
+
+/// Where in a field the reader is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Begin,
+    Plain,
+    Quoted,
+    /// Behind a quote that closes the field, or is the first of two.
+    Closed,
+}
+
+/// A row that was read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Row {
+    /// The line it begins in.
+    pub line: u64,
+    /// Its fields have more bytes than a row may have, and are left out.
+    pub is_too_long: bool,
+}
+
+impl<R: BufRead> Table<R> {
+    /// Reads rows with this separator, from this line on.
+    pub fn new(from: R, separator: u8, line: u64) -> Self {
+        Self { from, separator, line, after_cr: false, is_spaced: false, is_sheet: false, fields: Fields::default() }
+    }
+
+    /// Reads a sheet that was converted to CSV, from this row on.
+    pub fn of_sheet(from: R, row: u64) -> Self {
+        Self { is_sheet: true, ..Self::new(from, b',', row) }
+    }
+
+    /// The same from the header row of a file, which shows whether people put a space behind each separator.
+    ///
+    /// # Errors
+    /// Where the file cannot be read.
+    pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
+        let header = from.fill_buf()?.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
+        let mut behind = header.split(|byte| *byte == separator).skip(1).peekable();
+        let is_spaced = behind.peek().is_some() && behind.all(|name| name.starts_with(b" "));
+        Ok(Self { is_spaced, ..Self::new(from, separator, line) })
+    }
+
+    /// What stands between columns.
+    pub fn separator(&self) -> u8 {
+        self.separator
+    }
+
+    /// Whether a space follows each separator of the header row.
+    pub fn is_spaced(&self) -> bool {
+        self.is_spaced
+    }
+
+    /// The fields of the row that was read last.
+    pub fn fields(&self) -> &Fields {
+        &self.fields
+    }
+
+    /// Reads the next row that has any text.
+    ///
+    /// # Errors
+    /// Where the file cannot be read, or its quotes leave open what belongs to which row.
+    pub fn next_row(&mut self) -> io::Result<Option<Row>> {
+        loop {
+            let row = self.read_row()?;
+            // A spreadsheet leaves rows of separators where there was something once, and people spaces.
+            if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
+                return Ok(row);
+            }
+        }
+    }
+
+    fn read_row(&mut self) -> io::Result<Option<Row>> {
+        self.fields.clear();
+        let (mut state, mut is_too_long, mut quoted_at, mut begins) = (State::Begin, false, self.line, None);
+        loop {
+            let chunk = self.from.fill_buf()?;
+            if chunk.is_empty() {
+                if state == State::Quoted {
+                    return Err(refused(format!("line {quoted_at}: a quote is opened and never closed")));
+                }
+                self.fields.end();
+                return Ok(begins.map(|line| Row { line, is_too_long }));
+            }
+            let (mut used, mut is_over) = (0, false);
+            for byte in chunk {
+                used += 1;
+                if std::mem::take(&mut self.after_cr) && *byte == b'\n' {
+                    continue;
+                }
+                begins.get_or_insert(self.line);
+                match (state, *byte) {
+                    (State::Quoted, b'"') => state = State::Closed,
+                    (State::Quoted, byte) => {
+                        self.line += u64::from(byte == b'\n' && !self.is_sheet);
+                        self.fields.text.push(byte);
+                    }
+                    (State::Begin, b' ') if self.is_spaced => {}
+                    (State::Begin, b'"') => {
+                        (state, quoted_at) = (State::Quoted, self.line);
+                        self.fields.begins_quoted |= self.fields.ends.is_empty();
+                    }
+                    (State::Closed, b'"') => {
+                        state = State::Quoted;
+                        self.fields.text.push(b'"');
+                    }
+                    (_, byte) if byte == self.separator => {
+                        state = State::Begin;
+                        self.fields.end();
+                    }
+                    (_, b'\n' | b'\r') => {
+                        self.line += 1;
+                        self.after_cr = *byte == b'\r';
+                        is_over = true;
+                        break;
+                    }
+                    (State::Closed, _) => {
+                        let what = "text follows the closing quote of a field; a quote within a field is written twice";
+                        return Err(refused(format!("line {}: {what}", self.line)));
+                    }
+                    (State::Begin | State::Plain, byte) => {
+                        state = State::Plain;
+                        self.fields.text.push(byte);
+                    }
+                }
+            }
+            self.from.consume(used);
+            if self.fields.text.len() > IMPORT_ROW_BYTES_MAX {
+                is_too_long = true;
+                self.fields.clear();
+            }
+            if is_over {
+                self.fields.end();
+                return Ok(begins.map(|line| Row { line, is_too_long }));
+            }
+        }
+    }
+}
+
+/// What stands between the columns, by the beginning of a file: that which splits the header, and each row like it.
+///
+/// # Errors
+/// Where it could be more than one, or the first row is a title and no header.
+pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
+    let mut fits: Vec<(u8, usize, bool)> = Vec::new();
+    let mut below_a_title = None;
+    for separator in SEPARATORS {
+        let mut table = Table::new(sample, separator, 1);
+        let mut columns = Vec::new();
+        // A sample may end within a row; what is wrong with the file is said when it is read.
+        while let Ok(Some(_)) = table.next_row()
+            && columns.len() < SAMPLE_ROWS
+        {
+            columns.push(table.fields().len());
+        }
+        if columns.len() > 1 && !sample.ends_with(b"\n") {
+            columns.pop();
+        }
+        match columns.as_slice() {
+            [header, rows @ ..] if *header > 1 => {
+                fits.push((separator, *header, rows.iter().all(|columns| columns == header)));
+            }
+            [_, first, rows @ ..] if *first > 1 && rows.iter().all(|columns| columns == first) => {
+                below_a_title = Some(*first);
+            }
+            _ => {}
+        }
+    }
+    if let (Some(columns), []) = (below_a_title, fits.as_slice()) {
+        return Err(refused(format!(
+            "line {line} has one column, and the rows below it have {columns}; {SKIP_ADVICE}"
+        )));
+    }
+    let even: Vec<_> = fits.iter().filter(|(_, _, is_even)| *is_even).collect();
+    match (fits.as_slice(), even.as_slice()) {
+        ([], _) => Ok(b','),
+        ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
+        (all, _) => {
+            let names: Vec<_> =
+                all.iter().map(|(separator, columns, _)| format!("{columns} with {}", shown(*separator))).collect();
+            let question = "say what stands between the columns (`--separator`)";
+            Err(refused(format!("line {line}: the header has {}; {question}", names.join(", "))))
+        }
+    }
+}
+
+/// A separator as people read it.
+pub fn shown(separator: u8) -> String {
+    match separator {
+        b'\t' => "tab".to_owned(),
+        other => format!("`{}`", char::from(other)),
+    }
+}

@@ -1,0 +1,134 @@
+//! Title lines, unnamed columns, and files that are no table.
+
+use super::{csv, read, shape};
+use crate::import::is_web_page;
+use crate::import::rows::{Format, Rows, Shape, too_few_fit};
+
+fn skipping(lines: u32) -> Shape {
+    Shape { skip_lines: Some(lines), ..shape(Format::Csv, None) }
+}
+
+fn notes(file: &str) -> Vec<String> {
+    Rows::open(file.as_bytes(), &shape(Format::Csv, None), 0).unwrap().notes()
+}
+
+#[test]
+fn title_lines_are_skipped_where_the_header_is_certain() {
+    let titles = [
+        "Readings\n",
+        "Readings\nof March\n",
+        "Logger,L-7\nInterval,60\n\n",
+        "\"Plot\" title; north\n",
+        "An \"open quote\n\"and another\n",
+        "Readings,,\n,,\n",
+        ",Readings,\n",
+        "Readings, north, March, 2026\n",
+        "\n# exported\n\n",
+    ];
+    for title in titles {
+        for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r")] {
+            let file = format!("{title}id,celsius,site\n1,20.5,a\n2,NA,b").replace(',', separator).replace('\n', end);
+            let line = title.lines().count() + 1;
+            let expected = [
+                format!(r#"{} 1={{"id":"1","celsius":"20.5","site":"a"}}"#, line + 1),
+                format!(r#"{} 2={{"id":"2","celsius":"NA","site":"b"}}"#, line + 2),
+            ];
+            assert_eq!(csv(file.as_bytes()).as_deref(), Ok(&expected[..]), "{file:?}");
+            assert_eq!(notes(&file), [format!("line {line} is the header; the text above it was skipped")]);
+        }
+    }
+    assert_eq!(csv(b"Sites\nid,site,area\na,north,x\n").unwrap(), [r#"3 a={"id":"a","site":"north","area":"x"}"#]);
+    assert_eq!(csv(b"Sites\n\nid;site\na;north\n").unwrap(), [r#"4 a={"id":"a","site":"north"}"#]);
+}
+
+#[test]
+fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
+    let files = [
+        ("Sites\nid,site\na,north\nb,south\n", 1),
+        ("Sites\nof March\nid;site\na;north\nb;south\n", 2),
+        ("Logger,L-7\nInterval,60\nid,site,area\na,north,x\nb,south,y\n", 2),
+        ("Log\nLogger,L-7\nid,celsius\na,1\nb,2\n", 2),
+    ];
+    for (file, lines) in files {
+        let refused = csv(file.as_bytes()).unwrap_err();
+        assert!(refused.contains("`--skip-lines"), "{file:?}: {refused}");
+        let rows = read(file.as_bytes(), &skipping(lines)).unwrap();
+        assert!(rows.len() == 2 && rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)), "{rows:?}");
+    }
+    let first = read(b"Logger,L-7\nInterval,60\nn,celsius,rh\n1,2,3\n2,3,4\n", &skipping(0)).unwrap();
+    assert_eq!(first[0], r#"2 Interval={"Logger":"Interval","L-7":"60"}"#);
+    assert!(read(b"a,b\n1,2\n", &skipping(u32::MAX)).unwrap_err().contains("there is none"));
+    // The header begins three bytes before the end of the first piece.
+    let long = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
+    assert_eq!(read(long.as_bytes(), &skipping(1)).unwrap(), [r#"3 1={"id":"1","n":"a"}"#]);
+    let json = Shape { skip_lines: Some(1), ..shape(Format::Ndjson, Some("id")) };
+    assert_eq!(read(b"# export\n{\"id\":1}\n", &json).unwrap(), [r#"2 1={"id":1}"#]);
+}
+
+#[test]
+fn a_first_row_that_fits_stays_the_header() {
+    let files = [
+        ("Logger,L-7\nn,celsius\n1,20\n", r#"2 n={"Logger":"n","L-7":"celsius"}"#),
+        ("id,site\na,north,\nb,south,\n", r#"2 a={"id":"a","site":"north"}"#),
+        ("note\nplain\na; b\nc; d\ne; f\n", r#"2 plain={"note":"plain"}"#),
+        (",a,b\n0,x,y\n1,z,w\n", r#"2 0={"":"0","a":"x","b":"y"}"#),
+    ];
+    for (file, first) in files {
+        assert_eq!((csv(file.as_bytes()).unwrap()[0].as_str(), notes(file)), (first, Vec::new()));
+    }
+    let keyed = shape(Format::Csv, Some("id"));
+    assert_eq!(read(b",id\n,1\n", &keyed).unwrap(), [r#"2 1={"":"","id":"1"}"#]);
+}
+
+#[test]
+fn empty_columns_left_of_a_table_are_dropped_but_never_their_data() {
+    let file = format!("Title,,\n,id,n\n{},x,1\nstray,y,2\n", ",a,1\n".repeat(60));
+    let rows = csv(file.as_bytes()).unwrap();
+    assert_eq!(rows[60..], [r#"63 x={"id":"x","n":"1"}"#, "64 1: the header has no name for this column"]);
+}
+
+#[test]
+fn a_missing_first_name_is_added_only_where_it_is_certain() {
+    let certain = [
+        ("\"a\",\"b\"\n\"1\",3,4\n\"2\",5,6\n", r#"2 1={"":"1","a":"3","b":"4"}"#),
+        ("\"a\";\"b\"\n\"p\";3,5;4\n\"o\";5,5;6\n", r#"2 p={"":"p","a":"3,5","b":"4"}"#),
+        ("\"a\"\n\"1\",3\n\"2\",5\n", r#"2 1={"":"1","a":"3"}"#),
+        ("a,b\n1,x,4.5\n2,y,6.5\n", r#"2 1={"":"1","a":"x","b":"4.5"}"#),
+    ];
+    for (file, first) in certain {
+        assert_eq!(csv(file.as_bytes()).unwrap()[0], first);
+        assert!(notes(file)[0].contains("no name for the first column"));
+    }
+    let doubtful = [
+        "day,celsius\n1,20,5\n2,21,0\n",
+        "\"site\",\"celsius\"\n\"a\",20,5\n\"b\",21,0\n",
+        "room,place\n1,hall, north\n2,lab, south\n",
+        "id,site\n1,north,x\n2,south,y\n",
+        "a,b\n2,x,y\n1,z,w\n",
+    ];
+    for file in doubtful {
+        let refused = csv(file.as_bytes()).unwrap_err();
+        assert!(refused.starts_with("line 1 has 2 names, and the rows below it have 3 fields"), "{refused}");
+    }
+}
+
+#[test]
+fn a_web_page_is_named_as_one() {
+    let wide: Vec<u8> = "\u{feff}<html>".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for page in [&b"<!DOCTYPE html><p>K\xf6ln"[..], b"\xef\xbb\xbf\r\n <HTML lang=en>", b"<?xml version=", &wide] {
+        assert!(is_web_page(page));
+        for format in [Format::Csv, Format::Ndjson] {
+            assert!(read(page, &shape(format, None)).unwrap_err().starts_with("this is a web page"));
+        }
+    }
+    for table in ["<TICKER>,<DATE>\nA,1\n", "<title>,<year>\nA,1\n", "html,n\n<html>,1\n"] {
+        assert_eq!(csv(table.as_bytes()).unwrap().len(), 1);
+    }
+}
+
+#[test]
+fn one_row_in_ten_must_fit() {
+    let refused = |rows, rejected| too_few_fit(rows, rejected, Format::Csv).is_some();
+    assert_eq!([refused(9, 8), refused(10, 9), refused(100, 90), refused(0, 0)], [false; 4]);
+    assert_eq!([refused(1, 1), refused(9, 9), refused(11, 10), refused(100, 91)], [true; 4]);
+}

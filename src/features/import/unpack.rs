@@ -1,0 +1,99 @@
+//! Prepares an uploaded file for reading: checks how far it unpacks, and turns a workbook into CSV.
+
+use std::fs::File;
+use std::io;
+use std::io::{BufWriter, Seek, Write};
+
+use crate::import::rows::{Format, Shape};
+use crate::import::text::{ZIP_MAGIC, refused};
+use crate::import::{archive, workbook};
+use ringfort_base::compressed;
+use ringfort_base::compressed::{GZIP_MAGIC, ImportLimit};
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+
+/// A file that [`super::rows::Rows`] can read.
+pub(crate) struct Unpacked {
+    pub file: File,
+    /// Names a sheet only if the file was a workbook.
+    pub shape: Shape,
+    pub notes: Vec<String>,
+}
+
+/// Converts a workbook to a temporary CSV file, and passes any other file through. It blocks.
+///
+/// # Errors
+/// The file unpacks beyond the limit or is damaged, the sheet is missing, or the disk is full.
+pub fn unpack(file: File, shape: Shape, disk: &DataDisk) -> Result<Unpacked, NodeError> {
+    prepare(file, shape, disk).map_err(|error| match error.downcast::<NodeError>() {
+        Ok(error) => error,
+        Err(error) => NodeError::Unsuitable(format!("{error}; nothing was stored")),
+    })
+}
+
+fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked> {
+    let limit = ImportLimit::of_file(file.metadata()?.len());
+    let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
+    if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
+        if is_gzip {
+            // Unpacking alone reaches the limit much sooner than parsing rows does.
+            io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
+        }
+        return match &shape.sheet {
+            Some(sheet) => Err(refused(format!("this file is not an .xlsx workbook, so it has no sheet `{sheet}`"))),
+            None => Ok(Unpacked { file, shape, notes: Vec::new() }),
+        };
+    }
+    if is_gzip {
+        let mut plain = Temporary::create(disk, limit)?;
+        io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut plain)?;
+        file = Temporary::finish(plain)?;
+    }
+    archive::check(&file, limit)?;
+    let mut csv = Temporary::create(disk, limit)?;
+    let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
+    let shape = Shape { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };
+    Ok(Unpacked { file: Temporary::finish(csv)?, shape, notes: note.into_iter().collect() })
+}
+
+fn rewound(mut file: &File) -> io::Result<&File> {
+    file.rewind()?;
+    Ok(file)
+}
+
+/// A temporary file that stays within the limit and leaves the disk its reserve. Its errors carry a [`NodeError`].
+struct Temporary<'d> {
+    file: File,
+    bytes: u64,
+    disk: &'d DataDisk,
+    limit: ImportLimit,
+}
+
+impl<'d> Temporary<'d> {
+    fn create(disk: &'d DataDisk, limit: ImportLimit) -> io::Result<BufWriter<Self>> {
+        let file = disk.unnamed_file().map_err(disk_failed)?;
+        Ok(BufWriter::with_capacity(64 * 1024, Self { file, bytes: 0, disk, limit }))
+    }
+
+    fn finish(writer: BufWriter<Self>) -> io::Result<File> {
+        Ok(writer.into_inner().map_err(io::IntoInnerError::into_error)?.file)
+    }
+}
+
+fn disk_failed(source: io::Error) -> io::Error {
+    io::Error::other(NodeError::Io { doing: "unpacking a workbook", source })
+}
+
+impl Write for Temporary<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.bytes += bytes.len() as u64;
+        self.limit.check(self.bytes, workbook::AS_CSV)?;
+        self.disk.check_space().map_err(io::Error::other)?;
+        self.file.write_all(bytes).map_err(disk_failed)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

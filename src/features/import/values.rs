@@ -1,0 +1,203 @@
+//! Values of a JSON file: one a line, as imports want them, or an array, or values over several lines, as other programs write
+//! them. The array may be a field of an object around it.
+
+use std::io;
+use std::io::BufRead;
+
+use serde::de::IgnoredAny;
+
+use crate::import::table::Row;
+use crate::import::text::refused;
+use crate::import::wrapper::Wrapper;
+
+/// Where one value ends and the next begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Layout {
+    /// With the line. A line that is no JSON costs only itself.
+    Lines,
+    /// Where its brackets close; what stands between values is left out.
+    Brackets,
+}
+
+/// A file of values.
+pub struct Values<R> {
+    from: R,
+    /// Bytes that a value may have.
+    bytes_max: usize,
+    layout: Layout,
+    /// The bracket of an array around all values, which is not one of them.
+    in_array: bool,
+    /// Of the next byte, from 1.
+    line: u64,
+    text: Vec<u8>,
+    inside: Option<Inside>,
+}
+
+/// Where the reader is in a file whose rows are inside an object.
+struct Inside {
+    /// Of the array with the rows, such as `data.items`.
+    path: String,
+    wrapper: Wrapper,
+    is_open: bool,
+    was_found: bool,
+}
+
+impl<R: BufRead> Values<R> {
+    /// Looks at the beginning of a file for how its values are laid out.
+    ///
+    /// # Errors
+    /// Where it cannot be read.
+    pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
+        let sample = from.fill_buf()?;
+        let in_array = sample.trim_ascii_start().starts_with(b"[");
+        let layout = if in_array || is_cut(sample) { Layout::Brackets } else { Layout::Lines };
+        Ok(Self { from, bytes_max, layout, in_array, line: 1, text: Vec::new(), inside: None })
+    }
+
+    /// Reads the elements of the array at this path. A file with several objects, such as pages, has one array in each.
+    pub fn inside(from: R, bytes_max: usize, path: &str) -> Self {
+        let inside = Inside { path: path.to_owned(), wrapper: Wrapper::default(), is_open: false, was_found: false };
+        Self {
+            from,
+            bytes_max,
+            layout: Layout::Brackets,
+            in_array: false,
+            line: 1,
+            text: Vec::new(),
+            inside: Some(inside),
+        }
+    }
+
+    /// Moves to the next element of the wanted arrays. False at the end of the file.
+    fn find_element(&mut self) -> io::Result<bool> {
+        let Some(inside) = &mut self.inside else { return Ok(true) };
+        loop {
+            if inside.is_open {
+                match self.from.fill_buf()?.first().copied() {
+                    None => return Err(refused(format!("the file ends inside the array `{}`", inside.path))),
+                    Some(b']') => inside.is_open = false,
+                    Some(byte) if byte == b',' || byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
+                    Some(_) => return Ok(true),
+                }
+                self.from.consume(1);
+                continue;
+            }
+            match inside.wrapper.next_array(&mut self.from, &mut self.line)? {
+                Some(path) if path == inside.path => {
+                    inside.is_open = true;
+                    inside.was_found = true;
+                }
+                Some(_) => inside.wrapper.skip_array(),
+                None if inside.was_found => return Ok(false),
+                None => return Err(refused(format!("the file has no array `{}`", inside.path))),
+            }
+        }
+    }
+
+    /// The text of the value that was read last.
+    pub fn text(&self) -> &[u8] {
+        self.text.trim_ascii()
+    }
+
+    /// Reads the next value, or what stands in its place.
+    ///
+    /// # Errors
+    /// Where the file cannot be read.
+    pub fn next_value(&mut self) -> io::Result<Option<Row>> {
+        loop {
+            if !self.find_element()? {
+                return Ok(None);
+            }
+            let row = match self.layout {
+                Layout::Lines => self.read_line()?,
+                Layout::Brackets => self.read_brackets()?,
+            };
+            if row.is_none_or(|row| row.is_too_long) || !self.text().is_empty() {
+                return Ok(row);
+            }
+        }
+    }
+
+    fn read_line(&mut self) -> io::Result<Option<Row>> {
+        self.text.clear();
+        let mut row = Row { line: self.line, is_too_long: false };
+        let mut is_empty = true;
+        loop {
+            let chunk = self.from.fill_buf()?;
+            if chunk.is_empty() {
+                return Ok((!is_empty).then_some(row));
+            }
+            is_empty = false;
+            let end = chunk.iter().position(|byte| *byte == b'\n');
+            let used = end.map_or(chunk.len(), |at| at + 1);
+            self.text.extend_from_slice(chunk.get(..used).unwrap_or_default());
+            self.from.consume(used);
+            if self.text.len() > self.bytes_max {
+                row.is_too_long = true;
+                self.text.clear();
+            }
+            if end.is_some() {
+                self.line += 1;
+                return Ok(Some(row));
+            }
+        }
+    }
+
+    fn read_brackets(&mut self) -> io::Result<Option<Row>> {
+        self.text.clear();
+        let (mut depth, mut in_text, mut escaped, mut row) = (0_usize, false, false, None::<Row>);
+        loop {
+            let chunk = self.from.fill_buf()?;
+            if chunk.is_empty() {
+                return Ok(row);
+            }
+            let (mut used, mut is_over) = (0, false);
+            for byte in chunk {
+                let between = depth == 0 && !in_text && (byte.is_ascii_whitespace() || b",]".contains(byte));
+                // What follows an element may be the end of its array.
+                if between && self.inside.is_some() {
+                    is_over = true;
+                    break;
+                }
+                used += 1;
+                self.line += u64::from(*byte == b'\n');
+                if row.is_none() && (between || *byte == b'[' && std::mem::take(&mut self.in_array)) {
+                    continue;
+                }
+                if between {
+                    is_over = true;
+                    break;
+                }
+                row.get_or_insert(Row { line: self.line, is_too_long: false });
+                self.text.push(*byte);
+                match byte {
+                    _ if escaped => escaped = false,
+                    b'\\' if in_text => escaped = true,
+                    b'"' => in_text = !in_text,
+                    b'{' | b'[' if !in_text => depth += 1,
+                    b'}' | b']' if !in_text => depth = depth.saturating_sub(1),
+                    _ => {}
+                }
+            }
+            self.from.consume(used);
+            if self.text.len() > self.bytes_max {
+                row = row.map(|row| Row { is_too_long: true, ..row });
+                self.text.clear();
+            }
+            if is_over {
+                return Ok(row);
+            }
+        }
+    }
+}
+
+/// Whether the first line is the beginning of a value that goes on in the next ones.
+fn is_cut(sample: &[u8]) -> bool {
+    let mut lines = sample.trim_ascii_start().split(|byte| *byte == b'\n');
+    let first = lines.next().unwrap_or_default();
+    let second = lines.next();
+    let is_open = serde_json::from_slice::<IgnoredAny>(first).is_err_and(|error| error.is_eof());
+    // A line that is broken has whole ones behind it.
+    is_open
+        && second.is_some_and(|line| !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok()))
+}

@@ -1,0 +1,263 @@
+//! Writes one sheet of an `.xlsx` workbook as CSV, cell by cell. Row N of the sheet becomes row N of the CSV.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::fs::File;
+use std::io;
+use std::io::{BufReader, Write};
+
+use calamine::{DataRef, ExcelDateTime, ExcelDateTimeType, Reader, SheetType, SheetVisible, Xlsx};
+
+use crate::import::digits;
+use crate::import::rows::Shape;
+use crate::import::text::refused;
+
+/// The advice for a workbook beyond a limit.
+pub const AS_CSV: &str = "save the sheet as \"CSV UTF-8\"";
+/// Columns of a sheet, by the format.
+const COLUMNS_MAX: usize = 16_384;
+/// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
+const PADDED_FIELDS_MAX: usize = 2048;
+/// Of the texts in one row. A longer row could not be stored, and they are held in memory.
+const ROW_BYTES_MAX: usize = 16 << 20;
+/// A cover page has at most so many rows with text.
+const COVER_ROWS_MAX: usize = 30;
+/// Cells that are read to tell a cover page from a table.
+const GLANCE_CELLS: usize = 10_000;
+/// Sheets that a message names.
+const SHEETS_SHOWN: usize = 20;
+/// The calendar repeats after 400 years.
+const DAYS_OF_400_YEARS: f64 = 146_097.0;
+/// The serial number of the year 10000.
+const SERIAL_END: f64 = 2_958_466.0;
+
+type Workbook<'f> = Xlsx<BufReader<&'f File>>;
+
+pub fn damaged(cause: impl Display) -> io::Error {
+    refused(format!("the workbook is damaged ({cause}); open it and save it again"))
+}
+
+/// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report.
+///
+/// # Errors
+/// The workbook is damaged, the sheet is missing or empty, or the writer failed.
+pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
+    let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged)?;
+    let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
+    let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
+    let names = || sheets.iter().map(|(name, _)| name);
+    if let Some(wanted) = shape.sheet.as_deref() {
+        // Spreadsheets do not tell sheet names apart by case.
+        let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
+        let name = names().find(|name| *name == wanted).or(found);
+        let missing = || refused(format!("there is no sheet `{wanted}`; the workbook has: {}", listed(names())));
+        let name = name.ok_or_else(missing)?;
+        if !write_sheet(&mut workbook, name, to)? {
+            return Err(refused(format!("sheet `{name}` is empty; the workbook has: {}", listed(names()))));
+        }
+        return Ok((name.clone(), None));
+    }
+    // Sheets may share one part, so without a bound a small file could have it read again and again.
+    let visible = sheets.iter().filter(|(_, is_visible)| *is_visible).map(|(name, _)| name);
+    let visible: Vec<_> = visible.take(SHEETS_SHOWN).collect();
+    for (at, name) in visible.iter().copied().enumerate() {
+        if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
+            check_no_cover(&mut workbook, name, later, shape.key.as_deref())?;
+        }
+        if write_sheet(&mut workbook, name, to)? {
+            let others = listed(names().filter(|other| *other != name));
+            let note = format!("sheet `{name}` was read; the workbook also has: {others}");
+            return Ok((name.clone(), (!others.is_empty()).then_some(note)));
+        }
+    }
+    Err(refused(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", listed(names()))))
+}
+
+/// The beginning of a sheet.
+#[derive(Default)]
+struct Glance {
+    /// How many cells with text each row has. Empty rows are left out.
+    filled: Vec<usize>,
+    /// A cell has the name of the key's column.
+    has_key: bool,
+}
+
+impl Glance {
+    fn of(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
+        let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
+        let mut glance = Self::default();
+        let mut last_row = None;
+        for _ in 0..GLANCE_CELLS {
+            let Some(cell) = cells.next_cell().map_err(damaged)? else { break };
+            let text = text_of(cell.get_value(), "", false);
+            if text.is_empty() {
+                continue;
+            }
+            let (row, _) = cell.get_position();
+            let is_same_row = last_row.replace(row) == Some(row);
+            match glance.filled.last_mut() {
+                Some(filled) if is_same_row => *filled += 1,
+                _ => glance.filled.push(1),
+            }
+            glance.has_key |= key == Some(&text);
+        }
+        Ok(glance)
+    }
+
+    /// A title, then a few lines of text or of labels with their values.
+    fn is_cover(&self) -> bool {
+        self.filled.first() == Some(&1)
+            && self.filled.len() <= COVER_ROWS_MAX
+            && self.filled.iter().all(|filled| *filled <= 2)
+            && !self.has_key
+    }
+
+    fn is_table(&self) -> bool {
+        self.filled.iter().filter(|filled| **filled >= 2).count() >= 2
+    }
+}
+
+/// Refuses a sheet that looks like the cover page of one of the later ones.
+fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
+    if !Glance::of(workbook, name, key)?.is_cover() {
+        return Ok(());
+    }
+    for other in later {
+        if Glance::of(workbook, other, None)?.is_table() {
+            return Err(refused(format!(
+                "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
+                 (`--sheet`): {name}, {}",
+                listed(later.iter().copied())
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn listed<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
+    let shown: Vec<_> = names.by_ref().take(SHEETS_SHOWN).map(String::as_str).collect();
+    match names.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+/// Returns false, and writes nothing, if the sheet is empty.
+fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> io::Result<bool> {
+    let is_1904 = workbook.has_1904_epoch();
+    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
+    let mut row = 0;
+    let mut row_bytes = 0;
+    let mut fields = Vec::new();
+    let mut widest = 0;
+    while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged)? {
+        let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
+        let text = text_of(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
+        if text.is_empty() {
+            continue;
+        }
+        let (cell_row, column) = cell.get_position();
+        let column = column as usize;
+        if cell_row < row || column >= COLUMNS_MAX {
+            return Err(damaged(format!("a cell of row {} is out of place", u64::from(cell_row) + 1)));
+        }
+        if cell_row > row {
+            write_row(&fields, widest, to)?;
+            fields.clear();
+            (row + 1..cell_row).try_for_each(|_| to.write_all(b"\n"))?;
+            row = cell_row;
+            row_bytes = 0;
+        }
+        row_bytes += text.len();
+        if row_bytes > ROW_BYTES_MAX {
+            return Err(refused(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
+        }
+        fields.resize(fields.len().max(column + 1), Cow::Borrowed(""));
+        widest = widest.max(fields.len());
+        if let Some(field) = fields.get_mut(column) {
+            *field = text;
+        }
+    }
+    if widest > 0 {
+        write_row(&fields, widest, to)?;
+    }
+    Ok(widest > 0)
+}
+
+/// A sheet omits empty cells, so a row is padded to the widest one so far, which includes the header.
+fn write_row(fields: &[Cow<'_, str>], widest: usize, to: &mut impl Write) -> io::Result<()> {
+    for at in 0..fields.len().max(widest.min(PADDED_FIELDS_MAX)) {
+        if at > 0 {
+            to.write_all(b",")?;
+        }
+        // With quotes around every text, nothing in a cell can look like a file's signature or a separator.
+        if let Some(field) = fields.get(at).filter(|field| !field.is_empty()) {
+            write!(to, "\"{}\"", field.replace('"', "\"\""))?;
+        }
+    }
+    to.write_all(b"\n")
+}
+
+fn text_of<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str> {
+    match value {
+        DataRef::Empty => "".into(),
+        DataRef::SharedString(text) => (*text).into(),
+        DataRef::String(text) | DataRef::DurationIso(text) => text.clone().into(),
+        DataRef::Bool(true) => "TRUE".into(),
+        DataRef::Bool(false) => "FALSE".into(),
+        DataRef::Int(value) => value.to_string().into(),
+        DataRef::Float(value) => {
+            let number = number(*value);
+            digits::as_code(&number, format).unwrap_or(number).into()
+        }
+        DataRef::DateTime(value) if value.is_duration() => duration(value.as_f64()).into(),
+        DataRef::DateTime(value) => date(value.as_f64(), format.contains(':'), is_1904).into(),
+        DataRef::DateTimeIso(text) => text.replacen('T', " ", 1).into(),
+        DataRef::Error(error) => error.to_string().into(),
+    }
+}
+
+/// Rounds to the 15 significant digits that a spreadsheet shows, so that 0.1 + 0.2 is 0.3.
+fn number(value: f64) -> String {
+    let rounded = format!("{value:.14e}").parse().unwrap_or(value);
+    if rounded == 0.0 {
+        "0".to_owned()
+    } else if (1e-9..1e21).contains(&rounded.abs()) {
+        rounded.to_string()
+    } else {
+        format!("{rounded:E}")
+    }
+}
+
+/// `36:00:00` for a day and a half.
+fn duration(days: f64) -> String {
+    let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else { return number(days) };
+    let sign = if days < 0.0 { "-" } else { "" };
+    format!("{sign}{}", clock(ms))
+}
+
+fn clock(ms: u64) -> String {
+    let time = format!("{:02}:{:02}:{:02}", ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
+    match ms % 1000 {
+        0 => time,
+        fraction => format!("{time}.{fraction:03}"),
+    }
+}
+
+/// A date, a time of day, or both. Midnight is written only if the cell shows a time.
+fn date(serial: f64, shows_time: bool, is_1904: bool) -> String {
+    if !(-DAYS_OF_400_YEARS + 366.0..SERIAL_END).contains(&serial) {
+        return number(serial);
+    }
+    // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert.
+    let (days, years) = if serial < 0.0 { (DAYS_OF_400_YEARS, 400) } else { (0.0, 0) };
+    let moment = ExcelDateTime::new(serial + days, ExcelDateTimeType::DateTime, is_1904);
+    let (year, month, day, hour, minute, second, milli) = moment.to_ymd_hms_milli();
+    let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000 + u64::from(milli);
+    let date = format!("{:04}-{month:02}-{day:02}", year - years);
+    match (shows_time || ms > 0, (0.0..1.0).contains(&serial)) {
+        (false, _) => date,
+        (true, true) => clock(ms),
+        (true, false) => format!("{date} {}", clock(ms)),
+    }
+}

@@ -1,0 +1,303 @@
+//! Indexes on fields: their definitions, how far each machine has built them, and the answers of this one as an owner.
+//! [`query`] finds keys, and `proto::kv::index` explains how.
+
+pub mod query;
+mod trial;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::future::join_all;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{ANSWER_BUDGET, PARTITIONS};
+use ringfort_proto::control::Bucket;
+use ringfort_proto::control::members::Member;
+use ringfort_proto::control::schemas::SchemaCommand;
+use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, Search};
+use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_proto::message::{Request, Response, Why};
+use ringfort_store::partition::open::DiskStore;
+use serde::Serialize;
+use serde_json::json;
+
+use ringfort_kv::Keys;
+use ringfort_kv::list::here::has_moved;
+use ringfort_kv::list::{Bounds, Range};
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+
+/// Values that a new index is tried on.
+const TRIAL_VALUES: usize = 200;
+
+/// The partitions that a machine has built of each index, and why it cannot go on.
+type Progress = (Vec<Partitions>, Option<String>);
+
+pub struct Indexes {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    store: Arc<DiskStore>,
+    permits: Arc<Permits>,
+    queries: AtomicU64,
+    failed_queries: AtomicU64,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct IndexView {
+    pub name: String,
+    #[serde(flatten)]
+    pub definition: Definition,
+    /// `ready` when each machine that answers has built it, else `building`.
+    pub state: &'static str,
+    /// Of the slowest machine that answers.
+    pub percent: usize,
+    pub machines: Vec<MachineView>,
+    /// Only in the answer to its definition.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct MachineView {
+    pub name: String,
+    /// None: it does not answer.
+    pub percent: Option<usize>,
+    pub error: Option<String>,
+}
+
+/// An index was created or replaced.
+#[derive(Debug, Clone)]
+pub struct Defined {
+    pub is_new: bool,
+    /// What it leaves out of the bucket's first values.
+    pub warnings: Vec<String>,
+}
+
+impl Indexes {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            store: runtime.store.clone(),
+            permits: runtime.permits.clone(),
+            queries: AtomicU64::new(0),
+            failed_queries: AtomicU64::new(0),
+        }
+    }
+
+    /// Tells the store which indexes there are.
+    pub async fn run(self: Arc<Self>) {
+        let (mut moved, mut told) = (self.control.moved(), None);
+        loop {
+            moved.mark_unchanged();
+            let state = self.control.state();
+            if told.as_ref() != Some(&state.sections.schemas) {
+                self.store.keep_indexes(state.indexes().collect());
+                told = Some(state.sections.schemas.clone());
+            }
+            let _sender_lives = moved.changed().await;
+        }
+    }
+
+    /// Creates or replaces an index. The machines build it afterwards.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(
+        &self,
+        caller: &Caller,
+        bucket: &str,
+        name: &str,
+        index: Definition,
+    ) -> Result<Defined, NodeError> {
+        self.control.view_with(bucket).await?;
+        let values = self.first_values(bucket).await;
+        let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
+        let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
+        warnings.extend(values.err().map(|error| format!("the index was not tried on the bucket's values: {error}")));
+        let command = SchemaCommand::PutIndex { bucket: bucket.to_owned(), name: name.to_owned(), index };
+        let is_new = self.control.order(caller, Command::Schema(command)).await? == Applied::Made;
+        Ok(Defined { is_new, warnings })
+    }
+
+    async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
+        let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        let found = self.keys.list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true).await?;
+        let siblings = found.rows.iter().filter_map(|(_, object)| object.as_ref()).flat_map(|object| &object.siblings);
+        Ok(siblings.filter_map(|sibling| Some(sibling.live(0)?.1.0.to_vec())).collect())
+    }
+
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn remove(&self, caller: &Caller, bucket: &str, name: &str) -> Result<(), NodeError> {
+        self.find(bucket, name).await?;
+        let command = SchemaCommand::RemoveIndex { bucket: bucket.to_owned(), name: name.to_owned() };
+        self.control.order(caller, Command::Schema(command)).await.map(drop)
+    }
+
+    /// An index that another machine has just created is waited for.
+    async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
+        let bucket = self.control.view_with(bucket).await?.named(bucket)?.clone();
+        let known = || self.control.state().schema(bucket.id).indexes.get(name).cloned();
+        if known().is_none() {
+            self.control.catch_up_if_possible().await;
+        }
+        let definition =
+            known().ok_or_else(|| NodeError::NotFound { what: "index", name: name.escape_debug().to_string() })?;
+        Ok((bucket, definition))
+    }
+
+    /// # Errors
+    /// There is no such bucket or index.
+    pub async fn view(&self, bucket: &str, name: &str) -> Result<IndexView, NodeError> {
+        self.find(bucket, name).await?;
+        let found = self.views(bucket).await?.into_iter().find(|view| view.name == name);
+        found.ok_or_else(|| NodeError::NotFound { what: "index", name: name.to_owned() })
+    }
+
+    /// The indexes of a bucket, with the progress of each machine.
+    ///
+    /// # Errors
+    /// There is no such bucket.
+    pub async fn views(&self, bucket: &str) -> Result<Vec<IndexView>, NodeError> {
+        let id = self.control.bucket_view(bucket).await?.id;
+        let state = self.control.state();
+        let definitions = &state.schema(id).indexes;
+        let all: Vec<Index> = definitions.values().map(|definition| Index::new(id, definition)).collect();
+        let members =
+            state.members.keys().filter_map(|node| Some((*node, state.member(*node)?))).filter(|_| !all.is_empty());
+        let members: Vec<_> = members.collect();
+        let answers = join_all(members.iter().map(|(node, _)| self.progress_of(*node, all.clone()))).await;
+        let view = |(nth, (name, definition)): (usize, (&String, &Definition))| {
+            let machine = |((_, member), answer): (&(NodeId, &Member), &Option<Progress>)| MachineView {
+                name: member.name.clone(),
+                percent: answer.as_ref().and_then(|(built, _)| Some(built.get(nth)?.len() * 100 / PARTITIONS)),
+                error: answer.as_ref().and_then(|(_, error)| error.clone()),
+            };
+            let machines: Vec<_> = members.iter().zip(&answers).map(machine).collect();
+            let percent = machines.iter().filter_map(|machine| machine.percent).min().unwrap_or(0);
+            let state = if percent == 100 { "ready" } else { "building" };
+            IndexView {
+                name: name.clone(),
+                definition: definition.clone(),
+                state,
+                percent,
+                machines,
+                warnings: Vec::new(),
+            }
+        };
+        Ok(definitions.iter().enumerate().map(view).collect())
+    }
+
+    async fn progress_of(&self, node: NodeId, all: Vec<Index>) -> Option<Progress> {
+        let request = IndexRequest::Progress(all);
+        let response = match node {
+            _ if node == self.cluster.who.node => self.answer(0, request).await,
+            _ if self.cluster.is_up(node) => {
+                self.cluster.request(node, Request::Index(Box::new(request)), ANSWER_BUDGET).await?
+            }
+            _ => return None,
+        };
+        let Response::Index(response) = response else { return None };
+        if let IndexResponse::Progress(built, error) = *response { Some((built, error)) } else { None }
+    }
+
+    /// Answers a node whose layout has this version.
+    pub async fn answer(&self, version: u64, request: IndexRequest) -> Response {
+        let fields = self.store.fields();
+        let response = match request {
+            IndexRequest::Search(search) => self.search(version, search).await,
+            IndexRequest::Progress(all) => {
+                Ok(IndexResponse::Progress(all.iter().map(|index| fields.built(index)).collect(), fields.failure()))
+            }
+        };
+        response.map_or_else(Response::Refused, |response| Response::Index(Box::new(response)))
+    }
+
+    async fn search(&self, version: u64, search: Search) -> Result<IndexResponse, Why> {
+        let (view, me, partitions) = (self.control.view(), self.cluster.who.node, search.partitions);
+        let known = view.bucket(search.index.bucket).filter(|_| self.cluster.is_serving()).ok_or(Why::NotYet)?;
+        let is_foreign =
+            |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
+        let foreign: Partitions = partitions.iter().filter(is_foreign).collect();
+        let found = if foreign.is_empty() {
+            let turn = self.permits.rows_turn().await.map_err(|_busy| Why::NotYet)?;
+            let (keys, store) = (self.keys.clone(), Arc::clone(&self.store));
+            let found = worker::block("searching an index", move || {
+                let _turn = turn;
+                keys.wait_for_all_of_it().map(|()| store.search(&search))
+            });
+            found.await.map_err(|_too_slow| Why::NotYet)?
+        } else {
+            IndexResponse::Without(foreign)
+        };
+        // The rows of a partition that has moved may have gone under the search.
+        if has_moved(&self.control.view(), version, partitions) { Err(Why::Stale) } else { Ok(found) }
+    }
+
+    /// How many indexes there are, and how many of them this machine has not built.
+    fn counts(&self) -> (u64, u64) {
+        let is_unbuilt = |index: &Index| self.store.fields().built(index) != Partitions::ALL;
+        self.control
+            .state()
+            .indexes()
+            .fold((0, 0), |(all, unbuilt), index| (all + 1, unbuilt + u64::from(is_unbuilt(&index))))
+    }
+
+    fn finding(&self, me: Subject) -> Option<Finding> {
+        let cause = format!(
+            "The indexes on fields are incomplete: {}. Queries need the other machines.",
+            self.store.fields().failure()?
+        );
+        let to_do = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
+        Some(Finding::new(Code::IndexFailing, me, cause, to_do.to_owned()))
+    }
+}
+
+impl Subsystem for Indexes {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (gauge, total) =
+            (|name, help, value| Gauge { name, help, value }, |count: &AtomicU64| count.load(Ordering::Relaxed));
+        vec![
+            gauge(
+                "ringfort_indexes_building",
+                "Indexes on fields that this machine has not built yet.",
+                self.counts().1,
+            ),
+            gauge(
+                "ringfort_indexes_bytes",
+                "Disk space of this machine's indexes on fields.",
+                self.store.fields().bytes(),
+            ),
+            gauge("ringfort_index_queries_total", "Queries by an index through this machine.", total(&self.queries)),
+            gauge(
+                "ringfort_index_failed_queries_total",
+                "Those of them that got an error.",
+                total(&self.failed_queries),
+            ),
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.finding(me).into_iter().collect()
+    }
+
+    /// Only counts: the names of fields are the customer's data.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("indexes", async {
+            let ((count, building), fields) = (self.counts(), self.store.fields());
+            let [queries, failed] = [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
+            json!({ "count": count, "building": building, "bytes": fields.bytes(), "queries": queries, "failed": failed })
+        }))
+    }
+}

@@ -1,0 +1,18 @@
+//! The features that users see beside plain keys. Each is a struct that builds on `runtime` and `kv`. They share one crate
+//! because tasks, sources and backups call each other.
+
+pub mod backup;
+pub mod cache;
+pub mod documents;
+pub mod export;
+pub mod fleets;
+pub mod import;
+pub mod indexes;
+pub mod presence;
+pub mod register;
+pub mod sinks;
+pub mod site;
+pub mod sources;
+pub mod tasks;
+pub mod topics;
+pub mod watch;

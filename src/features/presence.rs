@@ -1,0 +1,264 @@
+//! The presence service takes arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
+//! [`keeper`] does the background work, and [`view`] answers questions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use crate::watch::Watches;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::{checksum, time};
+use ringfort_kv::Keys;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::message::Request;
+use ringfort_proto::presence::roster::Roster;
+use ringfort_proto::presence::table::Table;
+use ringfort_proto::presence::{self, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
+use ringfort_runtime::subsystem::Subsystem;
+
+mod keeper;
+mod room;
+pub mod view;
+
+/// Locks that the ids of a bucket share.
+const STRIPES: usize = 2048;
+
+/// Knows which ids are online.
+pub struct Presence {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    watches: Arc<Watches>,
+    stopping: Stopping,
+    buckets: Mutex<BTreeMap<BucketId, Arc<Tracked>>>,
+    /// Buckets from this number on were made after this node's start.
+    first_new: BucketId,
+    /// Makes the first arrivals of a bucket share one control command.
+    starting: tokio::sync::Mutex<()>,
+    renewals: AtomicU64,
+    writes: AtomicU64,
+    failures: AtomicU64,
+}
+
+/// One bucket with presence.
+struct Tracked {
+    bucket: BucketId,
+    /// The internal bucket of its rows.
+    rows: BucketId,
+    table: Mutex<Table>,
+    /// None before all rows were read, and while changes may go unnoticed.
+    roster: Mutex<Option<Roster>>,
+    /// Held while this node reads and writes its row of an id.
+    stripes: Vec<tokio::sync::Mutex<()>>,
+    /// When each node was last heard. It also covers nodes that have left the cluster.
+    heard_ms: Mutex<BTreeMap<NodeId, u64>>,
+    began_ms: u64,
+    sweeps_from_ms: AtomicU64,
+}
+
+impl Tracked {
+    fn place(&self, id: &str) -> Result<IndexKey, NodeError> {
+        Ok(IndexKey::new(self.rows, &Key::new(id.into())?))
+    }
+
+    async fn lock(&self, id: &str) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        Some(self.stripes.get(checksum::crc32c(&[id.as_bytes()]) as usize % STRIPES)?.lock().await)
+    }
+}
+
+impl Presence {
+    pub fn new(runtime: &Runtime, keys: Keys, watches: Arc<Watches>) -> Self {
+        let first_new = BucketId(runtime.control.state().next_bucket);
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            watches,
+            stopping: runtime.stopping.clone(),
+            buckets: Default::default(),
+            first_new,
+            starting: Default::default(),
+            renewals: Default::default(),
+            writes: Default::default(),
+            failures: Default::default(),
+        }
+    }
+
+    /// Starts a keeper for each bucket with presence, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut moved = self.control.moved();
+        loop {
+            for bucket in self.control.view().state.buckets_with_presence() {
+                self.tracked(bucket);
+            }
+            tokio::select! {
+                _never_closed = moved.changed() => {}
+                () = self.stopping.begun() => return,
+            }
+        }
+    }
+
+    /// None where nobody has ever been present.
+    fn tracked(self: &Arc<Self>, bucket: BucketId) -> Option<Arc<Tracked>> {
+        let mut buckets = self.buckets.lock();
+        let view = self.control.view();
+        if let Some(tracked) = buckets.get(&bucket).filter(|tracked| view.bucket(tracked.rows).is_some()) {
+            return Some(Arc::clone(tracked));
+        }
+        let tracked = Arc::new(Tracked {
+            bucket,
+            rows: view.state.buckets.get(&presence::rows_bucket(bucket))?.id,
+            table: Mutex::default(),
+            roster: Mutex::default(),
+            stripes: std::iter::repeat_with(Default::default).take(STRIPES).collect(),
+            heard_ms: Mutex::default(),
+            began_ms: now_ms(),
+            sweeps_from_ms: AtomicU64::new(u64::MAX),
+        });
+        buckets.insert(bucket, Arc::clone(&tracked));
+        let (this, kept) = (Arc::clone(self), Arc::clone(&tracked));
+        worker::keep("presence keeper", move || Arc::clone(&this).keep(Arc::clone(&kept)));
+        Some(tracked)
+    }
+
+    /// The same by name. The first arrival may have happened at another node a moment ago.
+    async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<Tracked>>, NodeError> {
+        let id = self.control.view_with(bucket).await?.named(bucket)?.id;
+        if self.tracked(id).is_none() {
+            self.control.catch_up_if_possible().await;
+        }
+        Ok(self.tracked(id))
+    }
+
+    async fn start(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<Arc<Tracked>, NodeError> {
+        let _turn = self.starting.lock().await;
+        let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
+        if find()?.is_none() {
+            self.make_room(caller).await?;
+            self.control.order(caller, Command::StartPresence { bucket: bucket.to_owned() }).await?;
+            self.control.group.catch_up().await?;
+        }
+        find()?.ok_or(NodeError::Busy)
+    }
+
+    /// Keeps an id present for `ttl_ms` from now. Returns whether that took a write.
+    ///
+    /// # Errors
+    /// Of a write; the TTL is out of range, or a limit is reached.
+    pub async fn renew(
+        self: &Arc<Self>,
+        caller: &Caller,
+        bucket: &str,
+        id: &str,
+        ttl_ms: u64,
+        value: Blob,
+    ) -> Result<bool, NodeError> {
+        if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
+            return Err(NodeError::OutOfRange { field: "ttl", reason: "it must be between 1s and 24h".to_owned() });
+        }
+        let tracked = match self.find(bucket).await? {
+            Some(tracked) => tracked,
+            None => Box::pin(self.start(caller, bucket)).await?,
+        };
+        if !tracked.table.lock().has(id) {
+            tracked.check_room(id, caller.share.as_deref())?;
+        }
+        let row = Row { node: self.cluster.who.node, ttl_ms, since_ms: time::wall_ms(), value };
+        self.renewals.fetch_add(1, Ordering::Relaxed);
+        if tracked.table.lock().renew(id, &row, now_ms()) {
+            return Ok(false);
+        }
+        if let Some(share) = &caller.share {
+            tracked.table.lock().assign(id, share.number());
+        }
+        let _turn = tracked.lock(id).await;
+        // Again, because the entry may have ended during a long wait for the lock.
+        tracked.table.lock().renew(id, &row, now_ms());
+        tracked.table.lock().begin_check(id);
+        let replaced = Box::pin(self.fulfil(&tracked, id, Wish::Hold(row.clone()))).await?;
+        tracked.table.lock().stored(id, &row);
+        Ok(replaced.is_some())
+    }
+
+    /// Ends the presence of an id at all nodes.
+    ///
+    /// # Errors
+    /// Of a write.
+    pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
+        let Some(tracked) = self.find(bucket).await? else { return Ok(()) };
+        let rows = Box::pin(self.fulfil(&tracked, id, Wish::Remove)).await?.unwrap_or_default();
+        self.signed_off(tracked.bucket, id);
+        // The watch tells them too, but a renewal that comes before it would write nothing.
+        let others =
+            rows.iter().map(|row| row.node).filter(|node| *node != self.cluster.who.node && self.cluster.is_up(*node));
+        let notice = || Request::SignedOff { bucket: tracked.bucket, id: id.to_owned() };
+        join_all(others.map(|node| self.cluster.request(node, notice(), ANSWER_BUDGET))).await;
+        Ok(())
+    }
+
+    /// An id has departed, through this node or another.
+    pub fn signed_off(&self, bucket: BucketId, id: &str) {
+        let tracked = self.buckets.lock().get(&bucket).cloned();
+        tracked.inspect(|tracked| tracked.table.lock().signed_off(id, now_ms()));
+    }
+
+    /// How long a node has been silent; none while it is up.
+    fn away_ms(&self, tracked: &Tracked, node: NodeId) -> Option<u64> {
+        let heard_ms = || tracked.heard_ms.lock().get(&node).copied().unwrap_or(tracked.began_ms);
+        (!self.cluster.is_up(node)).then(|| now_ms().saturating_sub(heard_ms()))
+    }
+
+    /// Reads the rows of an id, and writes if they need it. After a write it returns the rows from before.
+    async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Wish) -> Result<Option<Vec<Row>>, NodeError> {
+        let place = tracked.place(id)?;
+        let stored = self.keys.read_place(&place, None).await?.unwrap_or_default();
+        let Some(Write { replaces, row }) = presence::plan(&stored, &wish, |node| self.away_ms(tracked, node)) else {
+            return Ok(None);
+        };
+        let put = |row: Row| Action::Put { content_type: String::new(), body: Blob(row.encode().into()), ttl_ms: None };
+        let (bucket, action) = (presence::rows_bucket(tracked.bucket), row.map_or(Action::Delete, put));
+        self.keys.replace_internal(&bucket, &place, action, replaces).await?;
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        Ok(Some(Row::all_of(&stored)))
+    }
+}
+
+impl Subsystem for Presence {
+    fn gauges(&self) -> Vec<Gauge> {
+        let buckets: Vec<_> = self.buckets.lock().values().cloned().collect();
+        let sum = |count: fn(&Tracked) -> usize| buckets.iter().map(|tracked| count(tracked) as u64).sum();
+        let gauge = |name, help, value| Gauge { name, help, value };
+        let total = |name, help, count: &AtomicU64| gauge(name, help, count.load(Ordering::Relaxed));
+        vec![
+            gauge(
+                "ringfort_presence_ids",
+                "Ids that are present in the cluster.",
+                sum(|it| it.roster.lock().as_ref().map_or(0, Roster::size)),
+            ),
+            gauge("ringfort_presence_ids_here", "Ids that renew at this machine.", sum(|it| it.table.lock().count())),
+            total("ringfort_presence_renewals_total", "Arrivals and renewals.", &self.renewals),
+            total("ringfort_presence_writes_total", "Arrivals, changes and departures that were stored.", &self.writes),
+            total(
+                "ringfort_presence_failures_total",
+                "Departures and readings of all ids that failed, and are tried again.",
+                &self.failures,
+            ),
+        ]
+    }
+}

@@ -1,0 +1,209 @@
+//! The background work for one bucket with presence. It follows the rows into the roster and to the bucket's watchers, and
+//! removes the rows of ids that have fallen silent.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+
+use super::{Presence, Tracked};
+use crate::watch::event::Change;
+use crate::watch::subscription::{Event, Subscription};
+use ringfort_base::limits::ROWS_MAX;
+use ringfort_base::time;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::presence::roster::{self, Roster};
+use ringfort_proto::presence::{self, Row, Wish};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+const TICK: Duration = Duration::from_millis(250);
+const RETRY: Duration = Duration::from_secs(2);
+/// Departures that are written at once. They share syncs, and leave room for the requests of devices.
+const DEPARTURES_AT_ONCE: usize = 128;
+/// A node that was cut off needs this long to hear all others again. Until then it would take them for lost.
+const SETTLE_MS: u64 = 3000;
+
+impl Presence {
+    /// Runs until the bucket or its presence is removed, or the node stops.
+    pub(super) async fn keep(self: Arc<Self>, tracked: Arc<Tracked>) {
+        let mut moved = self.control.moved();
+        let removed = async {
+            while self.control.view().bucket(tracked.rows).is_some() {
+                let _never_closed = moved.changed().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.stopping.begun() => return,
+            () = removed => {}
+            () = Box::pin(self.follow(&tracked)) => {}
+            () = Box::pin(self.remove_silent(&tracked)) => {}
+        }
+        // The bucket's presence may have begun again already.
+        self.buckets.lock().retain(|_, other| other.rows != tracked.rows);
+        self.watches.announce_reset(tracked.bucket);
+        self.keys.purge(tracked.rows);
+    }
+
+    fn failed(&self, error: &NodeError) {
+        // Ever more seldom: the alarms about quorums and disks name the cause.
+        if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
+            tracing::warn!(%error, "presence is out of date; it tries again");
+        }
+    }
+
+    async fn follow(&self, tracked: &Tracked) {
+        // The watchers of a bucket whose presence has only just begun have missed nothing but what is there now.
+        let mut is_new = tracked.rows >= self.first_new && tracked.roster.lock().is_none();
+        loop {
+            let error = match self.watches.follow(tracked.rows) {
+                Ok(changes) => self.take_changes(tracked, changes, &mut is_new).await,
+                Err(error) => error,
+            };
+            self.failed(&error);
+            *tracked.roster.lock() = None;
+            self.watches.announce_reset(tracked.bucket);
+            sleep(RETRY).await;
+        }
+    }
+
+    async fn take_changes(&self, tracked: &Tracked, mut changes: Subscription, is_new: &mut bool) -> NodeError {
+        loop {
+            match changes.next().await {
+                Event::Change(change) => {
+                    let rows: Vec<Row> = change.bodies().filter_map(|body| Row::decode(&body.0)).collect();
+                    let id = String::from_utf8_lossy(&change.key);
+                    self.observe(tracked, &id, &rows);
+                    if tracked.roster.lock().as_mut().is_some_and(|roster| roster.update(&id, &rows)) {
+                        self.announce(tracked, &id, &rows);
+                    }
+                }
+                Event::Reset => {
+                    if let Err(error) = self.read_all(tracked, std::mem::take(is_new)).await {
+                        return error;
+                    }
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+
+    async fn read_all(&self, tracked: &Tracked, announces_each: bool) -> Result<(), NodeError> {
+        tracked.sweeps_from_ms.store(u64::MAX, Ordering::Relaxed);
+        tracked.table.lock().doubt_all();
+        let (mut roster, all) = (Roster::default(), Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward });
+        let read = self.keys.visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
+            let (id, rows) = (String::from_utf8_lossy(key), Row::all_of(object));
+            self.observe(tracked, &id, &rows);
+            if roster.update(&id, &rows) && announces_each {
+                self.announce(tracked, &id, &rows);
+            }
+            true
+        });
+        read.await?;
+        *tracked.roster.lock() = Some(roster);
+        tracked.sweeps_from_ms.store(now_ms() + SETTLE_MS, Ordering::Relaxed);
+        if !announces_each {
+            self.watches.announce_reset(tracked.bucket);
+        }
+        Ok(())
+    }
+
+    fn observe(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
+        tracked.table.lock().observe(id, rows.iter().find(|row| row.node == self.cluster.who.node), now_ms());
+    }
+
+    fn announce(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
+        self.watches.announce(tracked.bucket, id.as_bytes(), || {
+            let value = presence::fold(rows).map(|(_, value)| value).filter(|value| !value.0.is_empty());
+            Change {
+                key: id.into(),
+                etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
+                expires_ms: None,
+                size: value.map_or(0, |value| value.0.len()),
+                values: rows.len().min(1),
+                value: value.map(|value| (String::new(), String::new(), value.clone())),
+                siblings: Vec::new(),
+                is_presence: true,
+            }
+        });
+    }
+
+    async fn remove_silent(&self, tracked: &Tracked) {
+        let own = async {
+            loop {
+                let due = tracked.table.lock().due(now_ms());
+                self.depart(due, |id| self.release(tracked, id)).await;
+            }
+        };
+        let of_lost_nodes = async {
+            loop {
+                let roster = || {
+                    tracked.roster.lock().as_ref().map(|roster| roster.abandoned(|node| self.away_ms(tracked, node)))
+                };
+                let is_settled = now_ms() >= tracked.sweeps_from_ms.load(Ordering::Relaxed);
+                let abandoned = is_settled.then(roster).flatten().unwrap_or_default();
+                self.depart(abandoned, |id| self.sweep(tracked, id)).await;
+            }
+        };
+        let listen = async {
+            loop {
+                self.note_heard(tracked);
+                sleep(TICK).await;
+            }
+        };
+        tokio::join!(listen, own, of_lost_nodes);
+    }
+
+    /// One round of departures, and the pause before the next.
+    async fn depart<F: Future<Output = Result<(), NodeError>>>(
+        &self,
+        ids: Vec<Box<str>>,
+        remove: impl Fn(Box<str>) -> F,
+    ) {
+        let mut removals = stream::iter(ids).map(remove).buffer_unordered(DEPARTURES_AT_ONCE);
+        let mut pause = TICK;
+        while let Some(removed) = removals.next().await {
+            if let Err(error) = removed {
+                self.failed(&error);
+                pause = RETRY;
+            }
+            tokio::task::consume_budget().await;
+        }
+        sleep(pause).await;
+    }
+
+    async fn release(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
+        let _turn = tracked.lock(&id).await;
+        {
+            let mut table = tracked.table.lock();
+            if !table.is_due(&id, now_ms()) {
+                return Ok(());
+            }
+            table.begin_check(&id);
+        }
+        self.fulfil(tracked, &id, Wish::Release(self.cluster.who.node)).await?;
+        tracked.table.lock().released(&id, now_ms());
+        Ok(())
+    }
+
+    async fn sweep(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
+        if self.cluster.live_owners(&tracked.place(&id)?).first() == Some(&self.cluster.who.node) {
+            self.fulfil(tracked, &id, Wish::Sweep).await?;
+        }
+        Ok(())
+    }
+
+    fn note_heard(&self, tracked: &Tracked) {
+        let Some(wire) = self.cluster.wire() else { return };
+        for node in self.cluster.sight().keys() {
+            if let Some(ago) = wire.heard_ago(*node) {
+                tracked.heard_ms.lock().insert(*node, now_ms().saturating_sub(time::millis(ago)));
+            }
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Who is present, for the API, the commands and the console.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{Presence, Tracked};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::time;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::embed;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::presence::roster::{Count, Roster};
+use ringfort_proto::presence::{self, Row};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+/// A page that has skipped departed ids for so long ends early, before common clients give up.
+const PAGE_MS_MAX: u64 = 3000;
+
+/// One id that has not departed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Present {
+    pub id: String,
+    /// `present`, or `unknown` while all its machines are away.
+    pub state: String,
+    pub since: String,
+    pub ttl: String,
+    /// The names of the machines at which it renews.
+    pub machines: Vec<String>,
+    /// What it sent, if that is JSON that every parser takes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<Value>,
+    /// What it sent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+}
+
+impl Present {
+    /// The value on one line.
+    #[must_use]
+    pub fn shown(&self) -> String {
+        self.value.as_ref().map(Value::to_string).or_else(|| self.text.clone()).unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AtMachine {
+    pub name: String,
+    pub count: u64,
+}
+
+/// A page of the ids with one prefix, and how many there are on all pages.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct Listing {
+    pub count: u64,
+    pub unknown: u64,
+    pub machines: Vec<AtMachine>,
+    pub ids: Vec<Present>,
+    pub next: Option<String>,
+}
+
+fn range(prefix: &str, after: &str) -> Range {
+    Range { prefix: prefix.into(), after: after.into(), way: Way::Forward }
+}
+
+impl Presence {
+    /// The buckets in which somebody is or was present.
+    #[must_use]
+    pub fn bucket_names(&self) -> Vec<String> {
+        let state = self.control.state();
+        let used =
+            state.visible_buckets().filter(|(_, bucket)| state.buckets.contains_key(&presence::rows_bucket(bucket.id)));
+        used.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// # Errors
+    /// Of a read.
+    pub async fn get(self: &Arc<Self>, bucket: &str, id: &str) -> Result<Option<Present>, NodeError> {
+        let Some(tracked) = self.find(bucket).await? else { return Ok(None) };
+        let stored = self.keys.read_place(&tracked.place(id)?, None).await?;
+        Ok(stored.and_then(|stored| self.present(id, &Row::all_of(&stored))))
+    }
+
+    /// With a `limit` of 0 it only counts.
+    ///
+    /// # Errors
+    /// Of a list.
+    pub async fn list(
+        self: &Arc<Self>,
+        bucket: &str,
+        prefix: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Listing, NodeError> {
+        let Some(tracked) = self.find(bucket).await? else { return Ok(Listing::default()) };
+        let Count { ids: count, unknown, by_node } = self.count(&tracked, prefix).await?;
+        let machines = by_node.into_iter().map(|(node, count)| AtMachine { name: self.name_of(node), count }).collect();
+        let (mut ids, mut next, until_ms) = (Vec::<Present>::new(), None, now_ms() + PAGE_MS_MAX);
+        if limit > 0 {
+            let page = self.keys.visit_objects(tracked.rows, range(prefix, after), limit + 1, |key, object| {
+                let id = String::from_utf8_lossy(key);
+                match self.present(&id, &Row::all_of(object)) {
+                    Some(_) if ids.len() == limit => next = ids.last().map(|last| last.id.clone()),
+                    Some(present) => ids.push(present),
+                    None => next = (now_ms() >= until_ms).then(|| id.into_owned()),
+                }
+                next.is_none()
+            });
+            page.await?;
+        }
+        Ok(Listing { count, unknown, machines, ids, next })
+    }
+
+    /// The roster is a moment behind. So a small bucket is counted by a quorum list, which has every acknowledged change.
+    pub(super) async fn count(&self, tracked: &Tracked, prefix: &str) -> Result<Count, NodeError> {
+        let is_up = |node| self.cluster.is_up(node);
+        if let Some(roster) = tracked.roster.lock().as_ref().filter(|roster| roster.size() > LIST_PAGE_MAX) {
+            return Ok(roster.count(prefix, is_up));
+        }
+        let mut listed = Roster::default();
+        let list = self.keys.visit_objects(tracked.rows, range(prefix, ""), LIST_PAGE_MAX, |key, object| {
+            listed.update(&String::from_utf8_lossy(key), &Row::all_of(object));
+            true
+        });
+        list.await?;
+        Ok(listed.count(prefix, is_up))
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        self.control.state().members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
+    }
+
+    fn present(&self, id: &str, rows: &[Row]) -> Option<Present> {
+        let (since_ms, sent) = presence::fold(rows)?;
+        let value = embed::Json::of(&sent.0).portable().and_then(|json| serde_json::from_str(json.get()).ok());
+        let mut machines: Vec<String> = rows.iter().map(|row| self.name_of(row.node)).collect();
+        machines.sort();
+        machines.dedup();
+        Some(Present {
+            id: id.to_owned(),
+            state: if rows.iter().any(|row| self.cluster.is_up(row.node)) { "present" } else { "unknown" }.to_owned(),
+            since: time::rfc3339(since_ms),
+            ttl: time::short_duration(rows.last()?.ttl_ms),
+            machines,
+            text: (value.is_none() && !sent.0.is_empty()).then(|| String::from_utf8_lossy(&sent.0).into_owned()),
+            value,
+        })
+    }
+}

@@ -1,0 +1,298 @@
+//! The register service: programs take, save and let go of ids. [`ringfort_proto::register`] explains why only one can save.
+
+mod health;
+mod programs;
+mod refused;
+mod view;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::tasks::TaskService;
+use programs::Programs;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::requests::WriteOptions;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::cluster::ring;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Sibling};
+use ringfort_proto::kv::strong::operation;
+use ringfort_proto::register::Row;
+use ringfort_proto::tasks::program::Life;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+
+pub use refused::RefusedView;
+pub use ringfort_proto::register::Stored;
+pub use view::{Filter, IdView, ProgramRef};
+
+pub struct Registers {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    programs: Programs,
+    counts: Mutex<Counts>,
+}
+
+/// Since this process began.
+#[derive(Debug, Clone, Default)]
+pub struct Counts {
+    pub takes: u64,
+    /// Takes of ids whose holder had not let go.
+    pub takeovers: u64,
+    pub saves: u64,
+    pub refused: u64,
+    /// Refused states that gave way to newer ones of their id.
+    pub dropped: u64,
+    /// The register of the last refused save, and its time by the steady clock.
+    pub last_refused: Option<(String, u64)>,
+}
+
+#[derive(Debug)]
+pub enum Take {
+    Taken { fence: u64, etag: String, state: Option<Stored> },
+    Held(Box<IdView>),
+}
+
+#[derive(Debug)]
+pub enum Save {
+    Saved {
+        etag: String,
+    },
+    /// With the present fence, and the name under which the state is kept.
+    Fenced {
+        fence: u64,
+        kept: String,
+    },
+    /// The fence is the present one, but another save came in between. With the present ETag.
+    Changed {
+        etag: String,
+    },
+}
+
+#[derive(Debug)]
+pub enum Release {
+    Done,
+    Fenced { fence: u64 },
+}
+
+/// An id as one read found it.
+struct Found {
+    /// From after the read, so that it knows the floor that goes with the row.
+    view: Arc<View>,
+    place: IndexKey,
+    floor: u64,
+    /// None if the id has no row yet.
+    etag: Option<String>,
+    row: Row,
+}
+
+fn floor_of(view: &View, place: &IndexKey) -> u64 {
+    view.state.sections.fences.floors.get(&place.bucket()).copied().unwrap_or(0)
+}
+
+fn register<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
+    let bucket = view.named(name)?;
+    if bucket.definition.kind == Kind::Register {
+        return Ok(bucket);
+    }
+    let kind = bucket.definition.kind.name();
+    Err(Reason::Invalid.because(format!("bucket `{name}` is of kind {kind}; create one with `--kind register`")).into())
+}
+
+fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
+    let body = value.live(0).map_or(&[][..], |(_, body)| &body.0);
+    serde_json::from_slice(body)
+        .map_err(|error| NodeError::Corrupt { detail: format!("no row of a register: {error}") })
+}
+
+fn put_json(value: &impl serde::Serialize) -> Action {
+    let body = Blob(serde_json::to_vec(value).unwrap_or_default().into());
+    Action::Put { content_type: "application/json".to_owned(), body, ttl_ms: None }
+}
+
+/// Ends the tries of a request whose row keeps changing.
+fn check_time(began_ms: u64) -> Result<(), NodeError> {
+    if now_ms() < began_ms + time::millis(OPERATION_BUDGET) { Ok(()) } else { Err(NodeError::Busy) }
+}
+
+impl Registers {
+    pub fn new(runtime: &Runtime, keys: Keys, tasks: Arc<TaskService>) -> Self {
+        let programs = Programs::new(Arc::clone(&runtime.control), tasks, runtime.cluster.who.name.clone());
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            programs,
+            counts: Mutex::default(),
+        }
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.counts.lock().clone()
+    }
+
+    async fn place(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
+        Ok(IndexKey::new(register(&*self.control.view_with(name).await?, name)?.id, id))
+    }
+
+    async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
+        let place = self.place(name, id).await?;
+        let value = self.keys.strong().read(&place).await?;
+        let (view, row) = (self.control.view(), value.as_ref().map(from_json).transpose()?.unwrap_or_default());
+        Ok(Found {
+            floor: floor_of(&view, &place),
+            view,
+            place,
+            etag: value.map(|value| operation::etag(value.dot)),
+            row,
+        })
+    }
+
+    /// Stores the row, and returns its ETag; none if it has changed since it was found.
+    async fn replace(&self, name: &str, found: &Found) -> Result<Option<String>, NodeError> {
+        let if_match = found.etag.clone().map(|etag| vec![etag]);
+        let options = WriteOptions { if_absent: if_match.is_none(), if_match, ..WriteOptions::default() };
+        let update = self.keys.update_of(register(&found.view, name)?, &found.place, put_json(&found.row), options)?;
+        match Box::pin(self.keys.write_strong(&found.place, update)).await {
+            Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
+            // With a new floor its fence is void already, and a lost row may have had the same.
+            Ok(_) if floor_of(&self.control.view(), &found.place) != found.floor => Ok(None),
+            written => Ok(Some(written?.1)),
+        }
+    }
+
+    /// Gives an id to a life, unless another one that goes on holds it.
+    ///
+    /// # Errors
+    /// [`NodeError`]. The request may be repeated: a life that holds the id gets the same fence.
+    pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
+        let (began_ms, own) = (now_ms(), life.to_string());
+        if !caller.may(Need::Data) {
+            Box::pin(self.programs.check_is_known(life, &own)).await?;
+        }
+        loop {
+            let mut found = self.find(name, id).await?;
+            self.programs.enrol(life, &own, found.place.bucket()).await?;
+            let holder = found.row.holder(found.floor);
+            if let Some((_, etag)) = holder.filter(|holder| *holder == own).zip(found.etag.clone()) {
+                return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+            }
+            if let Some(holder) = holder
+                && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?
+            {
+                let mut view = self.view_of(id, &found).await;
+                view.holder.iter_mut().for_each(|holder| holder.silent_ms = Some(silent_ms));
+                return Ok(Take::Held(Box::new(view)));
+            }
+            let is_takeover = holder.is_some();
+            found.row.take(life, found.floor, self.cluster.time_ms());
+            if let Some(etag) = self.replace(name, &found).await? {
+                let mut counts = self.counts.lock();
+                counts.takes += 1;
+                counts.takeovers += u64::from(is_takeover);
+                return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+            }
+            check_time(began_ms)?;
+        }
+    }
+
+    /// Saves under a fence. `if_match` keeps a delayed save of the same holder from replacing a newer one.
+    ///
+    /// # Errors
+    /// [`NodeError`], also if a refused state cannot be kept: the program then still has it.
+    pub async fn save(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &Key,
+        fence: u64,
+        if_match: &[String],
+        state: Stored,
+    ) -> Result<Save, NodeError> {
+        let began_ms = now_ms();
+        loop {
+            let mut found = self.find(name, id).await?;
+            let Some(etag) = found.etag.clone().filter(|_| found.row.may_save(fence, found.floor)) else {
+                Box::pin(self.drop_oldest_refused(&found.place, fence, &state)).await?;
+                let kept = Box::pin(self.keep(&found.place, caller.name.to_string(), fence, &state)).await?;
+                let mut counts = self.counts.lock();
+                counts.refused += 1;
+                counts.last_refused = Some((name.to_owned(), now_ms()));
+                return Ok(Save::Fenced { fence: found.row.fence, kept });
+            };
+            if !if_match.iter().any(|named| named == "*" || *named == etag) {
+                let is_repeat = found.row.state().as_ref() == Some(&state);
+                return Ok(if is_repeat { Save::Saved { etag } } else { Save::Changed { etag } });
+            }
+            found.row.set_state(Some(&state));
+            if let Some(etag) = self.replace(name, &found).await? {
+                self.counts.lock().saves += 1;
+                return Ok(Save::Saved { etag });
+            }
+            check_time(began_ms)?;
+        }
+    }
+
+    /// # Errors
+    /// [`NodeError`]. The request may be repeated.
+    pub async fn let_go(&self, name: &str, id: &Key, fence: u64, drops_state: bool) -> Result<Release, NodeError> {
+        let began_ms = now_ms();
+        loop {
+            let mut found = self.find(name, id).await?;
+            let row = &mut found.row;
+            if !row.may_save(fence, found.floor) {
+                let is_repeat = fence == row.fence && fence > found.floor && !(drops_state && row.size().is_some());
+                return Ok(if is_repeat { Release::Done } else { Release::Fenced { fence: row.fence } });
+            }
+            row.free();
+            if drops_state {
+                row.set_state(None);
+            }
+            if self.replace(name, &found).await?.is_some() {
+                return Ok(Release::Done);
+            }
+            check_time(began_ms)?;
+        }
+    }
+
+    /// Takes an id from its holder.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn free(&self, caller: &Caller, name: &str, id: &Key) -> Result<(), NodeError> {
+        self.audit(caller, "frees an id", name, id).await?;
+        let began_ms = now_ms();
+        loop {
+            let mut found = self.find(name, id).await?;
+            if found.row.holder(found.floor).is_none() {
+                return Ok(());
+            }
+            found.row.free();
+            if self.replace(name, &found).await?.is_some() {
+                return Ok(());
+            }
+            check_time(began_ms)?;
+        }
+    }
+
+    /// It comes before the change, and names the id by its hash: ids may tell of people.
+    async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
+        let hash = ring::hash_of(self.place(name, id).await?.bucket(), id.as_bytes());
+        let words = format!("{does} in register `{name}` (id {hash:016x})");
+        self.control.order_in_words(caller, words, Command::Note).await.map(drop)
+    }
+}

@@ -1,0 +1,67 @@
+//! What operators see of registers: metrics, the alarm for refused saves, and the part of a bundle.
+
+use serde_json::json;
+
+use super::Registers;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// How long a refused save keeps the alarm raised.
+const ALARM_MS: u64 = 10 * 60_000;
+
+impl Registers {
+    fn finding(&self, me: Subject) -> Option<Finding> {
+        finding(self.counts().last_refused?, me, time::steady_ms().0)
+    }
+}
+
+impl Subsystem for Registers {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (counts, gauge) = (self.counts(), |name, help, value| Gauge { name, help, value });
+        vec![
+            gauge("ringfort_register_takes_total", "Takes of ids that this machine granted.", counts.takes),
+            gauge("ringfort_register_takeovers_total", "Those of them whose holder had not let go.", counts.takeovers),
+            gauge("ringfort_register_saves_total", "States that were saved through this machine.", counts.saves),
+            gauge("ringfort_register_refused_total", "Saves that came under an old fence.", counts.refused),
+            gauge(
+                "ringfort_register_dropped_total",
+                "Refused states that gave way to newer ones of their id.",
+                counts.dropped,
+            ),
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.finding(me).into_iter().collect()
+    }
+
+    /// Only counts: ids and states are the customer's data.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("registers", async {
+            let counts = self.counts();
+            json!({ "takes": counts.takes, "takeovers": counts.takeovers, "saves": counts.saves, "refused": counts.refused })
+        }))
+    }
+}
+
+fn finding((register, refused_ms): (String, u64), me: Subject, now_ms: u64) -> Option<Finding> {
+    (now_ms.saturating_sub(refused_ms) < ALARM_MS).then(|| {
+        let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
+        let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
+        Finding::new(Code::SavesFenced, me, cause, to_do)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alarm_ends_ten_minutes_after_the_last_refused_save() {
+        let is_raised = |now_ms| finding(("devices".to_owned(), 5), Subject::Cluster, now_ms).is_some();
+        assert_eq!([5, 600_004, 600_005].map(is_raised), [true, true, false]);
+    }
+}

@@ -1,0 +1,192 @@
+//! Keeps the states that a register has refused, and lets a person restore or discard them.
+//!
+//! Their key is `HASH/FENCE-DIGEST`: the id may be as long as a key, and a repeated save adds no second copy.
+
+use serde::{Deserialize, Serialize};
+
+use super::view::id_texts;
+use super::{Registers, Stored, check_time, from_json, put_json, register};
+use ringfort_base::{checksum, codec, time};
+use ringfort_kv::coordinator::bucket_gone;
+use ringfort_kv::list::{Listed, Range};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+use ringfort_proto::kv::object::{Action, Object};
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::register::{REFUSED_MAX, RefusedState, Row, refused_bucket};
+
+const PAGE_MAX: usize = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedView {
+    /// Names it among those of its id.
+    pub name: String,
+    pub id: Option<String>,
+    pub id_b64: Option<String>,
+    /// The one that the save named.
+    pub fence: u64,
+    /// The token or user.
+    pub by: String,
+    pub at: String,
+    pub size: u64,
+    pub content_type: String,
+}
+
+impl RefusedView {
+    fn of(name: &str, RefusedState { id_b64, by, at, row }: RefusedState) -> Self {
+        let ((id, id_b64), size) =
+            (id_texts(&codec::from_base64(&id_b64).unwrap_or_default()), row.size().unwrap_or(0));
+        let content_type = row.content_type.unwrap_or_default();
+        Self { name: name.to_owned(), id, id_b64, fence: row.fence, by, at, size, content_type }
+    }
+}
+
+fn key_of(id: &[u8], name: &str) -> String {
+    format!("{}/{name}", codec::hex(&checksum::sha256_16(&[id])))
+}
+
+fn name_of(fence: u64, state: &Stored) -> String {
+    let digest = checksum::sha256_u64(&[state.content_type.as_bytes(), b"\0", &state.body.0]);
+    format!("{fence:016x}-{digest:016x}")
+}
+
+impl Registers {
+    /// Makes room for this state among those of its id.
+    pub(super) async fn drop_oldest_refused(
+        &self,
+        place: &IndexKey,
+        fence: u64,
+        state: &Stored,
+    ) -> Result<(), NodeError> {
+        let bucket = self.control.state().buckets.get(&refused_bucket(place.bucket())).map(|bucket| bucket.id);
+        let bucket = bucket.ok_or_else(|| bucket_gone(place))?;
+        let prefix = key_of(place.user_key(), "");
+        let range = Range { prefix: prefix.clone().into(), after: Vec::new(), way: Way::Forward };
+        let (page, _) = self.keys.list_bucket(bucket, range, PAGE_MAX, Depth::Brief).await?;
+        let own = name_of(fence, state);
+        let named =
+            |kept: Listed| Some((kept.at_ms, String::from_utf8(kept.key).ok()?.strip_prefix(&prefix)?.to_owned()));
+        let mut others: Vec<_> = page.keys.into_iter().filter_map(named).filter(|(_, name)| *name != own).collect();
+        others.sort_unstable();
+        for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
+            self.write_refused(place, name, Action::Delete).await?;
+            self.counts.lock().dropped += 1;
+        }
+        Ok(())
+    }
+
+    async fn write_refused(&self, place: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
+        let view = self.control.view();
+        let bucket = view.state.buckets.get(&refused_bucket(place.bucket())).ok_or_else(|| bucket_gone(place))?;
+        Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(place.user_key(), name).into())?, action)).await
+    }
+
+    /// Returns its name when it is on disk.
+    pub(super) async fn keep(
+        &self,
+        place: &IndexKey,
+        by: String,
+        fence: u64,
+        state: &Stored,
+    ) -> Result<String, NodeError> {
+        let name = name_of(fence, state);
+        let mut row = Row::default();
+        row.fence = fence;
+        row.set_state(Some(state));
+        let kept = RefusedState {
+            id_b64: codec::base64(place.user_key()),
+            by,
+            at: time::rfc3339(self.cluster.time_ms()),
+            row,
+        };
+        self.write_refused(place, &name, put_json(&kept)).await.map(|()| name)
+    }
+
+    /// A page of the refused states of one id by rising fence, or of all ids; and where the next page begins.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn refused(
+        &self,
+        name: &str,
+        id: Option<&Key>,
+        after: &str,
+        limit: usize,
+    ) -> Result<(Vec<RefusedView>, Option<String>), NodeError> {
+        let (view, limit) = (self.control.view_with(name).await?, limit.clamp(1, PAGE_MAX));
+        let bucket = view.state.buckets.get(&refused_bucket(register(&view, name)?.id));
+        let bucket = bucket.ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?.id;
+        let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default().into();
+        let (mut found, wall_ms) = (Vec::new(), time::wall_ms());
+        let visit = |key: &[u8], object: &Object| {
+            let key = String::from_utf8_lossy(key);
+            let view = |kept| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), kept);
+            found.extend(object.live(wall_ms).next().map(|value| (key.to_string(), from_json(value).map(view))));
+            found.len() <= limit
+        };
+        self.keys
+            .visit_objects(bucket, Range { prefix, after: after.into(), way: Way::Forward }, limit + 1, visit)
+            .await?;
+        let has_more = found.len() > limit;
+        found.truncate(limit);
+        let next = found.last().filter(|_| has_more).map(|(key, _)| key.clone());
+        Ok((found.into_iter().map(|(_, view)| view).collect::<Result<_, _>>()?, next))
+    }
+
+    /// # Errors
+    /// [`NodeError::NotFound`] and others.
+    pub async fn refused_state(&self, name: &str, id: &Key, kept: &str) -> Result<(RefusedView, Stored), NodeError> {
+        let bucket = refused_bucket(self.place(name, id).await?.bucket());
+        let missing = || NodeError::NotFound { what: "refused state", name: kept.escape_debug().to_string() };
+        let key = Key::new(key_of(id.as_bytes(), kept).into()).map_err(|_too_long| missing())?;
+        let body = Box::pin(self.keys.get_internal(&bucket, &key)).await?.ok_or_else(missing)?;
+        let refused: RefusedState =
+            serde_json::from_slice(&body.0).map_err(|error| NodeError::Corrupt { detail: error.to_string() })?;
+        let state = refused.row.state().ok_or_else(missing)?;
+        Ok((RefusedView::of(kept, refused), state))
+    }
+
+    /// Makes a refused state the present one, and keeps the one that it replaces. It frees the id, because the holder's
+    /// next save would undo it.
+    ///
+    /// # Errors
+    /// [`Refusal::ConditionFailed`] if the row is not that of `if_match`, and others.
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        name: &str,
+        id: &Key,
+        kept: &str,
+        if_match: Option<&str>,
+    ) -> Result<(), NodeError> {
+        let ((_, state), began_ms) = (self.refused_state(name, id, kept).await?, now_ms());
+        self.audit(caller, "restores a refused state", name, id).await?;
+        loop {
+            let mut found = self.find(name, id).await?;
+            if if_match.is_some_and(|named| named != "*" && named != found.etag.as_deref().unwrap_or_default()) {
+                return Err(Refusal::ConditionFailed.into());
+            }
+            if let Some(replaced) = found.row.state().filter(|present| *present != state) {
+                self.keep(&found.place, format!("restore by {}", caller.name), found.row.fence, &replaced).await?;
+            }
+            found.row.free();
+            found.row.set_state(Some(&state));
+            if self.replace(name, &found).await?.is_some() {
+                return self.write_refused(&found.place, kept, Action::Delete).await;
+            }
+            check_time(began_ms)?;
+        }
+    }
+
+    /// # Errors
+    /// [`NodeError::NotFound`] and others.
+    pub async fn discard(&self, caller: &Caller, name: &str, id: &Key, kept: &str) -> Result<(), NodeError> {
+        self.refused_state(name, id, kept).await?;
+        self.audit(caller, "discards a refused state", name, id).await?;
+        self.write_refused(&self.place(name, id).await?, kept, Action::Delete).await
+    }
+}

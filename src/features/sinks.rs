@@ -1,0 +1,321 @@
+//! Sinks carry every change of their buckets to other systems. [`ringfort_proto::log`] explains the protocol, and
+//! `kv/entries.rs` makes the entries. `keeper` saves progress and frees space; `push` and `pull` deliver; `copy` logs what a
+//! bucket held before; `balance` and `orders` read and change the progress of all partitions.
+
+mod balance;
+mod copy;
+mod event;
+mod health;
+mod keeper;
+mod orders;
+mod pull;
+mod push;
+mod records;
+pub mod saved;
+mod verdict;
+pub mod view;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+
+pub use self::orders::{Listing, Order, Selection};
+pub use self::pull::Pull;
+use self::view::Defined;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::rng;
+use ringfort_kv::Keys;
+use ringfort_net::call::Endpoint;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::{Applied, Command, State};
+use ringfort_proto::log::book::Book;
+use ringfort_proto::log::entry::{SinkId, Slot};
+use ringfort_proto::log::pace;
+use ringfort_proto::log::request::{SinkRequest, SinkResponse, Status};
+use ringfort_proto::log::sink::{self, Document, Sink, SinkCommand};
+use ringfort_proto::message::{Request, Response};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_store::partition::open::DiskStore;
+
+pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
+/// For an answer of another node.
+const ASK_BUDGET: Duration = Duration::from_secs(5);
+/// Quorum reads or writes that one job has under way.
+const AT_ONCE: usize = 256;
+
+/// Defines sinks and delivers their changes.
+pub struct SinkService {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    store: Arc<DiskStore>,
+    disk: Arc<DataDisk>,
+    settings: watch::Receiver<Arc<Settings>>,
+    stopping: Stopping,
+    book: Mutex<Book>,
+    /// The members that were up when the book was last arranged.
+    arranged_for: Mutex<Vec<NodeId>>,
+    /// Whether the book has all that the disk holds.
+    is_loaded: AtomicBool,
+    /// When the last save began. One runs at a time, so that each replaces the one before.
+    saving: tokio::sync::Mutex<u64>,
+    /// One lease at a time, so that two consumers get different entries.
+    leasing: tokio::sync::Mutex<()>,
+    /// Why the last request of each push sink failed.
+    errors: Mutex<BTreeMap<String, String>>,
+    /// As of the keeper's last look, for alarms and metrics.
+    status: Mutex<Status>,
+    delivered: AtomicU64,
+    failed_requests: AtomicU64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SinkAction {
+    Pause,
+    Resume,
+    Copy,
+    Remove { accept_loss: bool },
+}
+
+/// One bucket of a sink.
+#[derive(Debug, Clone)]
+struct Fed {
+    bucket: String,
+    id: SinkId,
+    log: BucketId,
+}
+
+fn feeds_of(state: &State, sink: &Sink) -> Vec<Fed> {
+    let fed = |(bucket, feed): (&String, &sink::Feed)| {
+        Some(Fed { bucket: bucket.clone(), id: feed.id, log: state.log_id(bucket)? })
+    };
+    sink.feeds.iter().filter_map(fed).collect()
+}
+
+fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
+    Reason::Invalid.because(format!("{field}: {why}")).into()
+}
+
+/// Whether a caller may define sinks. A sink sends values out, so `operate` is not enough.
+#[must_use]
+pub fn may_define(caller: &Caller) -> bool {
+    caller.may(Need::Operate) && caller.may(Need::Data)
+}
+
+/// Hides the cluster's own sinks from requests.
+///
+/// # Errors
+/// As if there were no such sink.
+pub fn check_name(name: &str) -> Result<(), NodeError> {
+    if name.starts_with('~') {
+        Err(Reason::NotFound.because(format!("there is no sink `{name}`")).into())
+    } else {
+        Ok(())
+    }
+}
+
+impl SinkService {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            store: runtime.store.clone(),
+            disk: runtime.disk.clone(),
+            settings: runtime.configuration.watch(),
+            stopping: runtime.stopping.clone(),
+            book: Default::default(),
+            arranged_for: Default::default(),
+            is_loaded: Default::default(),
+            saving: Default::default(),
+            leasing: Default::default(),
+            errors: Default::default(),
+            status: Default::default(),
+            delivered: Default::default(),
+            failed_requests: Default::default(),
+        }
+    }
+
+    /// Creates or changes a sink.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<Defined, NodeError> {
+        caller.check(Need::Data)?;
+        let definition = document.parse()?;
+        self.control.group.catch_up().await?;
+        let (view, mut made) = (self.control.view(), None);
+        document.buckets.iter().try_for_each(|bucket| view.named(bucket).map(drop))?;
+        let known = view.state.sink(name).ok();
+        if let Some(url) = &definition.url {
+            Endpoint::new(url, &self.settings.borrow().may_call).map_err(|why| invalid("to", why))?;
+            if document.secret.is_none() && known.is_none_or(|known| known.secret.is_none()) {
+                let key = rng::array::<32>().map_err(|source| NodeError::Io { doing: "making a secret", source })?;
+                made = Some(sink::secret_of(&key));
+            }
+        }
+        if let Some(known) = known {
+            let left_out =
+                feeds_of(&view.state, known).into_iter().filter(|fed| !document.buckets.contains(&fed.bucket));
+            for fed in left_out {
+                self.check_delivered(name, &fed).await?;
+            }
+        }
+        let (name, buckets, secret) =
+            (name.to_owned(), document.buckets, document.secret.or(made.clone().map(Secret::new)));
+        let command = SinkCommand::Put { name, buckets, definition, secret, paused: false };
+        let is_new = self.control.order(caller, Command::Sink(command)).await? == Applied::Made;
+        Ok(Defined { is_new, secret: made })
+    }
+
+    /// # Errors
+    /// [`NodeError`]; a 409 for a removal that would lose changes.
+    pub async fn act(&self, caller: &Caller, name: &str, action: SinkAction) -> Result<(), NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        if action == (SinkAction::Remove { accept_loss: false }) {
+            for fed in &feeds {
+                self.check_delivered(name, fed).await?;
+            }
+        }
+        let name = name.to_owned();
+        let command = match action {
+            SinkAction::Pause | SinkAction::Resume => SinkCommand::Pause { name, paused: action == SinkAction::Pause },
+            SinkAction::Copy => SinkCommand::Copy { name },
+            SinkAction::Remove { .. } => SinkCommand::Remove { name },
+        };
+        self.control.order(caller, Command::Sink(command)).await.map(drop)
+    }
+
+    async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
+        let mut open = 0;
+        for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
+            let SinkResponse::Open(count, up) = answer else { return Err(not_told(node)) };
+            if up != self.members_up() {
+                return Err(not_told(node));
+            }
+            open += count;
+        }
+        let why = format!(
+            "sink `{name}` has not delivered {open} changes of bucket `{}`; wait for them, or give them up with `ringfort sink rm \
+             {name} --accept-loss`",
+            fed.bucket
+        );
+        if open == 0 { Ok(()) } else { Err(Reason::Conflict.because(why).into()) }
+    }
+
+    /// A sink that is missing here may have been made at another node a moment ago.
+    async fn find(&self, name: &str) -> Result<(Sink, Vec<Fed>), NodeError> {
+        if self.control.state().sink(name).is_err() {
+            self.control.catch_up_if_possible().await;
+        }
+        let state = self.control.state();
+        let sink = state.sink(name)?;
+        Ok((sink.clone(), feeds_of(&state, sink)))
+    }
+
+    /// The book, with all that has become durable until now.
+    fn book(&self) -> MutexGuard<'_, Book> {
+        let mut book = self.book.lock();
+        for event in self.store.log_events().take() {
+            match event {
+                (slot, Some(bytes)) => book.stored(slot, bytes),
+                (Slot::Entry(id), None) => book.removed(id),
+                (Slot::Progress(_), None) => {}
+            }
+        }
+        book
+    }
+
+    fn members_up(&self) -> Vec<NodeId> {
+        let state = self.control.state();
+        state
+            .members
+            .keys()
+            .copied()
+            .filter(|node| state.member(*node).is_some() && self.cluster.is_up(*node))
+            .collect()
+    }
+
+    async fn ask(&self, node: NodeId, request: SinkRequest) -> SinkResponse {
+        if node == self.cluster.who.node {
+            return self.answer(request).await;
+        }
+        match self.cluster.request(node, Request::Sink(Box::new(request)), ASK_BUDGET).await {
+            Some(Response::Sink(answer)) => *answer,
+            _ => SinkResponse::NotNow,
+        }
+    }
+
+    async fn ask_all(&self, request: SinkRequest) -> Vec<(NodeId, SinkResponse)> {
+        let nodes = self.members_up();
+        let answers = join_all(nodes.iter().map(|node| self.ask(*node, request.clone()))).await;
+        nodes.into_iter().zip(answers).collect()
+    }
+
+    /// Answers a node, also this one.
+    pub async fn answer(&self, request: SinkRequest) -> SinkResponse {
+        if !self.is_ready().await {
+            return SinkResponse::NotNow;
+        }
+        match request {
+            SinkRequest::Status => {
+                self.learn_changes();
+                SinkResponse::Status(self.count_backlog())
+            }
+            SinkRequest::Save if self.save().await => SinkResponse::Done,
+            SinkRequest::Save => SinkResponse::NotNow,
+            SinkRequest::Open { feed, log } => {
+                self.learn_changes();
+                let count = self.book().count(feed, log);
+                SinkResponse::Open(count.waiting + count.parked, self.arranged_for.lock().clone())
+            }
+            SinkRequest::Held { log, first_hour, last_hour } => {
+                let book = self.book();
+                let held = book.held(log).filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
+                SinkResponse::Held(held.map(|(segment, held)| (segment, held.clone())).collect())
+            }
+            SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
+            SinkRequest::Waiting { sink, after, limit } => self.waiting_here(&sink, after, limit),
+            SinkRequest::Leased { sink, lease } => self.leased_here(&sink, lease),
+            SinkRequest::Withhold { sink, lease, keys } => self.withhold_here(&sink, lease, &keys),
+            SinkRequest::Take { sink, limit, bytes_max, lease_ms } => {
+                self.lease_here(&sink, limit, bytes_max, lease_ms).await
+            }
+            SinkRequest::Confirm { sink, lease, refused } => self.confirm_here(&sink, lease, &refused).await,
+            SinkRequest::Release { sink, lease } => {
+                self.book().end_lease(&sink, lease, now_ms());
+                SinkResponse::Done
+            }
+        }
+    }
+
+    /// Whether this node can speak for its logs. The first sink is loaded a moment after it is made.
+    async fn is_ready(&self) -> bool {
+        for _ in 0..50 {
+            if self.is_loaded.load(Ordering::Acquire) {
+                return self.cluster.is_serving();
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        false
+    }
+}
+
+fn not_told(node: NodeId) -> NodeError {
+    NodeError::NotTold { node, why: "it cannot read or save its part of the change log now" }
+}

@@ -1,0 +1,169 @@
+//! The balance of a sink: for each hour, what a read quorum holds of its entries and of their progress. It needs no entry's
+//! body, so it reaches back further than `keep`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use super::view::{HourView, IdsView};
+use super::{Fed, SinkService, invalid};
+use ringfort_base::id::BucketId;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
+use ringfort_proto::log::progress::{Outcome, Progress};
+use ringfort_proto::log::request::{SinkRequest, SinkResponse};
+use ringfort_proto::log::tally::Tally;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// Hours that are read at a time.
+const STEP_HOURS: usize = 24;
+const HOURS_MAX: u64 = 92 * 24;
+const IDS_MAX: usize = 100_000;
+
+impl SinkService {
+    /// The hours between two times, in steps. A range that is too long is first cut to the life of the cluster.
+    pub(super) fn days(&self, from_ms: u64, to_ms: u64) -> Result<Vec<RangeInclusive<u64>>, NodeError> {
+        if from_ms > to_ms {
+            return Err(invalid("from", "it is after `to`"));
+        }
+        let (mut first, mut last) = (from_ms / HOUR_MS, to_ms / HOUR_MS);
+        if last - first > HOURS_MAX {
+            let born_ms = self.control.state().birth.as_ref().map_or(0, |birth| birth.at_ms);
+            (first, last) = (first.max(born_ms / HOUR_MS), last.min(self.cluster.time_ms() / HOUR_MS + 1));
+        }
+        if last.saturating_sub(first) > HOURS_MAX {
+            return Err(invalid("from", "ask for at most 92 days at a time"));
+        }
+        Ok((first..=last).step_by(STEP_HOURS).map(|hour| hour..=last.min(hour + STEP_HOURS as u64 - 1)).collect())
+    }
+
+    pub(super) async fn progress_of(
+        &self,
+        log: BucketId,
+        hours: &RangeInclusive<u64>,
+    ) -> Result<BTreeMap<Segment, Progress>, NodeError> {
+        let (mut all, after) = (BTreeMap::new(), entry::key_prefix(PROGRESS, *hours.start()).to_vec());
+        let collect = |key: &[u8], object: &Object| match Slot::of(log, key) {
+            Some(Slot::Progress(segment)) if hours.contains(&segment.hour) => {
+                all.insert(segment, Progress::of(Some(object)));
+                true
+            }
+            _ => false,
+        };
+        self.keys.visit_objects(log, Range { prefix: vec![PROGRESS], after, way: Way::Forward }, 512, collect).await?;
+        Ok(all)
+    }
+
+    async fn held_by_quorum(
+        &self,
+        log: BucketId,
+        hours: &RangeInclusive<u64>,
+    ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
+        let (mut all, mut told) = (BTreeMap::<Segment, Tally>::new(), BTreeSet::new());
+        for (node, answer) in
+            self.ask_all(SinkRequest::Held { log, first_hour: *hours.start(), last_hour: *hours.end() }).await
+        {
+            if let SinkResponse::Held(held) = answer {
+                told.insert(node);
+                held.iter().for_each(|(segment, tally)| all.entry(*segment).or_default().merge(tally));
+            }
+        }
+        let view = self.control.view();
+        let numbers = view.bucket(log).ok_or(NodeError::Busy)?.numbers;
+        for (_, assignment) in view.state.layout.assignments() {
+            let rule = assignment.reads(numbers);
+            let answered = rule.owners.iter().filter(|owner| told.contains(owner)).count();
+            if answered < rule.need {
+                return Err(NodeError::TooFewOwners { answered, need: rule.need });
+            }
+        }
+        Ok(all)
+    }
+
+    /// The hours in which the sink had changes.
+    ///
+    /// # Errors
+    /// [`NodeError`]: a balance is complete or an error.
+    pub async fn balance(&self, name: &str, from_ms: u64, to_ms: u64) -> Result<Vec<HourView>, NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        // What a receiver has taken until now counts as delivered.
+        self.ask_all(SinkRequest::Save).await;
+        let mut hours = BTreeMap::<u64, (HourView, u64)>::new();
+        for day in self.days(from_ms, to_ms)? {
+            for Fed { id: feed, log, .. } in feeds.iter().cloned() {
+                // In this order: an entry goes only after its progress is saved.
+                let (held, mut progress) = (self.held_by_quorum(log, &day).await?, self.progress_of(log, &day).await?);
+                for segment in held.keys() {
+                    progress.entry(*segment).or_default();
+                }
+                let add = move || {
+                    for (segment, progress) in progress {
+                        let (hour, sum) = hours.entry(segment.hour).or_default();
+                        let delivered = progress.with(feed, Outcome::Delivered);
+                        *sum += delivered
+                            .iter()
+                            .map(|number| entry::weight(&EntryId { segment, number }.to_string()))
+                            .sum::<u64>();
+                        hour.delivered += delivered.count();
+                        let parked = progress.with(feed, Outcome::Parked);
+                        let retried = progress.waiting(feed, &parked).count();
+                        hour.parked += parked.count() - retried;
+                        hour.waiting += retried;
+                        hour.dropped += progress.with(feed, Outcome::Dropped).count();
+                        hour.waiting +=
+                            held.get(&segment).map_or(0, |held| progress.lacking(feed, Outcome::Parked, held).count());
+                    }
+                    Ok(hours)
+                };
+                hours = worker::block("adding up a balance", add).await?;
+            }
+        }
+        let finish = |(hour, (it, sum)): (u64, (HourView, u64))| HourView {
+            hour: entry::hour_text(hour),
+            changes: it.delivered + it.parked + it.dropped + it.waiting,
+            sum: sum.to_string(),
+            ..it
+        };
+        Ok(hours.into_iter().map(finish).filter(|hour| hour.changes > 0).collect())
+    }
+
+    /// A page of the ids that were delivered in one hour.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn ids(&self, name: &str, hour: &str, after: Option<&str>, limit: usize) -> Result<IdsView, NodeError> {
+        let (_, mut feeds) = self.find(name).await?;
+        let hour = entry::parse_hour(hour).ok_or_else(|| invalid("hour", "write it as 2026-12-01T14"))?;
+        let after = after.map(|id| parse_id("after", id)).transpose()?;
+        if !(1..=IDS_MAX).contains(&limit) {
+            return Err(invalid("limit", format!("1 to {IDS_MAX}")));
+        }
+        if after.is_none() {
+            // As in the balance, what a receiver has taken until now counts as delivered.
+            self.ask_all(SinkRequest::Save).await;
+        }
+        feeds.sort_by_key(|fed| fed.log);
+        let mut ids = Vec::new();
+        for fed in feeds {
+            for (segment, progress) in self.progress_of(fed.log, &(hour..=hour)).await? {
+                if after.is_none_or(|after| segment >= after.segment) {
+                    let delivered = progress.with(fed.id, Outcome::Delivered);
+                    let later =
+                        delivered.iter().map(|number| EntryId { segment, number }).filter(|id| Some(*id) > after);
+                    ids.extend(later.take(limit + 1 - ids.len()).map(|id| id.to_string()));
+                }
+            }
+        }
+        let has_more = ids.len() > limit;
+        ids.truncate(limit);
+        Ok(IdsView { next: ids.last().filter(|_| has_more).cloned(), ids })
+    }
+}
+
+pub(super) fn parse_id(field: &str, text: &str) -> Result<EntryId, NodeError> {
+    let shown: String = text.chars().take(80).collect();
+    EntryId::parse(text.trim())
+        .ok_or_else(|| invalid(field, format!("`{}` is not the id of an event", shown.escape_debug())))
+}

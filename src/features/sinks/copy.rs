@@ -1,0 +1,117 @@
+//! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live member walks the bucket by
+//! quorum, and notes each page in the control state, so another member can go on.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::object::Sibling;
+use tokio::time::sleep;
+
+use super::{AT_ONCE, SinkService};
+use ringfort_base::codec::Blob;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_kv::list::Range;
+use ringfort_proto::control::Command;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::log::book::TAKEOVER_MS;
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_proto::log::entry::Addressees;
+use ringfort_proto::log::sink::{Feed, SITE, SinkCommand};
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+
+const PAGE_KEYS: usize = 2000;
+const PAGE_BYTES: usize = 4 * 1024 * 1024;
+const PAUSE: Duration = Duration::from_millis(500);
+
+impl SinkService {
+    pub(super) async fn keep_copying(&self) {
+        let mut moved = self.control.moved();
+        loop {
+            moved.mark_unchanged();
+            let view = self.control.view();
+            let feeds = view
+                .state
+                .sections
+                .sinks
+                .by_name
+                .iter()
+                .flat_map(|(name, sink)| sink.feeds.iter().map(move |it| (name, it)));
+            let copying: Vec<_> = feeds.filter(|(_, (_, feed))| feed.copied_to.is_some()).collect();
+            if copying.is_empty() {
+                let _sender_lives = moved.changed().await;
+                continue;
+            }
+            // One page of each in turn: a full log must not hold up the others.
+            let mut has_moved = false;
+            for (name, (bucket, feed)) in if self.copies() { copying } else { Vec::new() } {
+                match self.copy_page(&view, bucket, feed, name == SITE).await {
+                    Ok(()) => has_moved = true,
+                    Err(error) => tracing::debug!(sink = name, %error, "the copy of a sink waits"),
+                }
+            }
+            if !has_moved {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    fn copies(&self) -> bool {
+        let (up, state) = (self.members_up(), self.control.state());
+        let knows_who_is_up = up.len() == state.members.keys().filter(|node| state.member(**node).is_some()).count()
+            || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;
+        knows_who_is_up && up.first() == Some(&self.cluster.who.node)
+    }
+
+    async fn copy_page(&self, view: &View, bucket: &str, feed: &Feed, with_deleted: bool) -> Result<(), NodeError> {
+        let id = view.named(bucket)?.id;
+        let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
+        self.keys.check_log_room(log)?;
+        let after = feed.copied_to.as_ref().map(|key| key.0.to_vec()).unwrap_or_default();
+        let (mut changes, mut keys, mut bytes, mut to, logged_ms) = (Vec::new(), 0, 0, None, time::wall_ms());
+        let collect = |key: &[u8], object: &Object| {
+            let key = Blob(key.to_vec().into());
+            let new = changes_of(&key, object, with_deleted, logged_ms);
+            bytes += new.iter().map(Change::bytes).sum::<usize>();
+            changes.extend(new);
+            keys += 1;
+            to = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
+            to.is_none()
+        };
+        self.keys.visit_objects(id, Range { prefix: Vec::new(), after, way: Way::Forward }, PAGE_KEYS, collect).await?;
+        let write = |change| self.keys.log_for((log, Addressees::Only(feed.id)), id, change);
+        let written = stream::iter(changes).map(write).buffer_unordered(AT_ONCE).try_collect::<()>().await;
+        // Each further try of this page would log its values once more.
+        if written.is_err() {
+            sleep(PAUSE * 10).await;
+            return written;
+        }
+        let command = Command::Sink(SinkCommand::Copied { feed: feed.id, copies: feed.copies, to });
+        while self.control.group.propose(command.clone()).await.is_err() {
+            sleep(PAUSE).await;
+        }
+        Ok(())
+    }
+}
+
+fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -> Vec<Change> {
+    let mut versions = object.siblings.iter().filter(|it| with_deleted || it.live(logged_ms).is_some());
+    if let Some(top) = map::top(object) {
+        return versions
+            .next()
+            .map(|_| Change::of_record(key.clone(), top, Cause::Copy, logged_ms))
+            .into_iter()
+            .collect();
+    }
+    let change = |version: &Sibling| Change {
+        key: key.clone(),
+        version: version.clone(),
+        replaces: Vec::new(),
+        cause: Cause::Copy,
+        logged_ms,
+    };
+    versions.map(change).collect()
+}

@@ -1,0 +1,253 @@
+//! Keeps this node's book in step with its disk and the cluster, saves progress, and removes the entries that are done.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tokio::time::{sleep, timeout};
+
+use super::{AT_ONCE, SinkService};
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::OVERLAY_BYTES_MAX;
+use ringfort_base::time;
+use ringfort_proto::log::book::TAKEOVER_MS;
+use ringfort_proto::log::entry::{EntryId, LOG_BIT, Segment, Slot};
+use ringfort_proto::log::progress::Progress;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+const TICK: Duration = Duration::from_millis(100);
+/// What a sender delivered in this time is sent again if it dies.
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+/// Ticks between two looks at the whole book.
+const LOOK_EVERY: u64 = 10;
+/// Segments that one round reads or saves.
+const ROUND_SEGMENTS: usize = 2048;
+/// Entries that are removed between two syncs.
+const REMOVALS_AT_ONCE: usize = 2048;
+/// Of the disk, unless `log_bytes_max` is set.
+const DISK_PERCENT: u64 = 30;
+/// From this share of the limit on, delivered entries are not kept.
+const SHORT_PERCENT: u64 = 80;
+
+impl SinkService {
+    /// Works while the cluster has a sink, until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let started_ms = now_ms();
+        loop {
+            let work = async {
+                self.until_sinks(true).await;
+                self.load(started_ms).await;
+                tokio::select! {
+                    () = self.until_sinks(false) => {}
+                    _never = async {
+                        tokio::join!(self.keep_arranged(started_ms), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying())
+                    } => {}
+                }
+            };
+            tokio::select! {
+                () = work => {}
+                () = self.stopping.begun() => return drop(timeout(SAVE_EVERY, self.save()).await),
+            }
+            self.is_loaded.store(false, Ordering::Release);
+            self.store.log_events().switch(false);
+            self.keys.set_full_logs(BTreeSet::new());
+            (*self.book(), *self.status.lock(), *self.errors.lock()) = Default::default();
+        }
+    }
+
+    async fn until_sinks(&self, exist: bool) {
+        let mut moved = self.control.moved();
+        while self.control.view().logs.is_empty() == exist && moved.changed().await.is_ok() {}
+    }
+
+    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event.
+    async fn load(self: &Arc<Self>, started_ms: u64) {
+        self.store.log_events().switch(true);
+        loop {
+            let this = Arc::clone(self);
+            match worker::block("reading the change logs", move || this.scan()).await {
+                Ok(()) => break,
+                Err(error) => {
+                    tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
+                }
+            }
+            drop(self.book());
+            sleep(Duration::from_secs(5)).await;
+        }
+        self.arrange(started_ms);
+        self.is_loaded.store(true, Ordering::Release);
+    }
+
+    fn scan(&self) -> Result<(), NodeError> {
+        self.keys.wait_for_all_of_it()?;
+        let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
+        for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
+            let mut book = self.book();
+            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |place, object| {
+                if let Some(slot) = Slot::of(log, place.user_key()) {
+                    book.stored(slot, object.encode(place).len() as u64 + place.as_bytes().len() as u64);
+                }
+                if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            // Repair brings what is damaged here, and the book hears of it then.
+            if let Err(error) = scanned {
+                tracing::warn!(%partition, %error, "a part of a change log cannot be read");
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the book which partitions this node leads: those of which it is the first live owner.
+    fn arrange(&self, started_ms: u64) {
+        let (view, up, me, now_ms) = (self.control.view(), self.members_up(), self.cluster.who.node, now_ms());
+        let (mut book, mut leads) = (self.book(), BTreeMap::new());
+        for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
+            let Some(known) = view.bucket(log.id) else { continue };
+            // Nobody has sent a new log before. But a node that has just started does not know yet who is up.
+            let from_ms = if book.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
+            for (partition, assignment) in view.state.layout.assignments() {
+                let owners = assignment.reads(known.numbers).owners;
+                if owners.iter().find(|owner| up.contains(owner)) == Some(&me) {
+                    leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from_ms });
+                }
+            }
+        }
+        book.arrange(
+            view.logs.values().map(|log| (log.id, log.clone())).collect(),
+            BucketId(view.state.next_bucket | LOG_BIT),
+            leads,
+        );
+        book.keep_leases_of(|name| view.state.sink(name).is_ok());
+        *self.arranged_for.lock() = up;
+    }
+
+    async fn keep_arranged(&self, started_ms: u64) {
+        let (mut moved, mut sight) = (self.control.moved(), self.cluster.sights());
+        let mut basis = None;
+        loop {
+            let now = (self.control.view().index, self.members_up(), self.cluster.is_serving());
+            if basis.as_ref() != Some(&now) {
+                self.arrange(started_ms);
+                basis = Some(now);
+            }
+            self.limit_logs();
+            tokio::select! {
+                Ok(()) = moved.changed() => {}
+                Ok(()) = sight.changed() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    pub(super) fn bytes_max(&self) -> u64 {
+        let of_disk = || self.disk.health().space.map_or(u64::MAX, |space| space.total / 100 * DISK_PERCENT);
+        self.settings.borrow().log_bytes_max.unwrap_or_else(of_disk)
+    }
+
+    /// At the limit, only the logs with more than an even share refuse writes: one dead receiver must not stop all buckets.
+    pub fn full_logs(&self) -> BTreeSet<BucketId> {
+        let (max, bytes) = (self.bytes_max(), self.book().bytes().clone());
+        let share = if bytes.values().sum::<u64>() < max { u64::MAX } else { max / bytes.len().max(1) as u64 };
+        bytes.into_iter().filter(|(_, bytes)| *bytes >= share).map(|(log, _)| log).collect()
+    }
+
+    fn limit_logs(&self) {
+        self.keys.set_full_logs(self.full_logs());
+    }
+
+    /// Reads the progress that has changed on this node's disk.
+    pub(super) fn learn_changes(&self) {
+        let changed = self.book().take_changed();
+        for segment in changed {
+            match self.store.read(&segment.place()) {
+                Ok(stored) => self.book.lock().learn(segment, &Progress::of(stored.as_deref())),
+                Err(error) => tracing::debug!(%error, "the progress of a change log cannot be read here"),
+            }
+        }
+    }
+
+    /// Reads by quorum the progress of segments that this node has begun to lead.
+    pub(super) async fn read_new(&self) {
+        let unread: Vec<Segment> = self.book().unread(now_ms()).take(ROUND_SEGMENTS).collect();
+        let read = |segment: Segment| async move {
+            let Ok(object) = self.keys.read_place(&segment.place(), None).await else { return false };
+            let written_ms = object.as_ref().and_then(|object| object.top()).map_or(0, |(stamp, _)| stamp.0 >> 16);
+            self.book.lock().read(segment, &Progress::of(object.as_deref()), written_ms);
+            true
+        };
+        stream::iter(unread).map(read).buffer_unordered(AT_ONCE).all(std::future::ready).await;
+    }
+
+    /// Writes the progress that no quorum holds yet. Returns whether all of it is saved.
+    pub(super) async fn save(&self) -> bool {
+        let mut saved_ms = self.saving.lock().await;
+        *saved_ms = now_ms();
+        let unsaved: Vec<_> =
+            self.book().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
+        self.save_all(unsaved).await
+    }
+
+    pub(super) async fn save_all(&self, unsaved: Vec<(Segment, Progress)>) -> bool {
+        let save = |(segment, mut progress): (Segment, Progress)| async move {
+            let stored = self.store.newest(&segment.place()).ok().flatten();
+            progress.merge(&Progress::of(stored.as_deref()));
+            let replaced = stored.map(|object| object.context.clone()).unwrap_or_default();
+            let saved = self.keys.save_progress(segment, &progress, replaced).await;
+            saved.map(|()| self.book.lock().saved(segment, &progress)).is_ok()
+        };
+        stream::iter(unsaved).map(save).buffer_unordered(AT_ONCE).all(std::future::ready).await
+    }
+
+    async fn keep_saved(&self) {
+        loop {
+            self.read_new().await;
+            // Each save writes to all partitions that had changes, and a busy sender has just made one.
+            if now_ms() >= *self.saving.lock().await + time::millis(SAVE_EVERY) {
+                self.save().await;
+            }
+            sleep(SAVE_EVERY / 4).await;
+        }
+    }
+
+    async fn keep_swept(self: &Arc<Self>) {
+        for tick in 0_u64.. {
+            let (this, looks) = (Arc::clone(self), tick.is_multiple_of(LOOK_EVERY));
+            let swept = worker::block("freeing the change logs", move || {
+                if looks {
+                    this.learn_changes();
+                    let is_short = this.book().bytes().values().sum::<u64>() >= this.bytes_max() / 100 * SHORT_PERCENT;
+                    this.book().retire(time::wall_ms(), is_short || this.disk.check_space().is_err());
+                    *this.status.lock() = this.count_backlog();
+                }
+                this.remove_done()
+            });
+            if let Err(error) = swept.await {
+                tracing::debug!(%error, "delivered entries cannot be removed now");
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Removes entries for about one tick, so at most half of the time. Blocks.
+    fn remove_done(&self) -> Result<(), NodeError> {
+        let (began, mut queued) = (time::mono(), 0);
+        while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
+            let Some((segment, done)) = self.book().take_done() else { break };
+            // A removal may fail later. The next look then finds what is left.
+            self.book.lock().look_again(segment);
+            for number in done.iter() {
+                let pending = self.store.remove_entry(&EntryId { segment, number }.place())?;
+                queued += 1;
+                if queued % REMOVALS_AT_ONCE == 0 {
+                    pending.durable_blocking()?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

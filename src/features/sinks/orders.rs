@@ -1,0 +1,260 @@
+//! Parked and waiting entries, and what a person orders for entries. An order is written into the progress of their segments, so it
+//! survives any sender.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::balance::parse_id;
+use super::view::{Affected, ParkedView};
+use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
+use ringfort_base::id::NodeId;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Command, Refused};
+use ringfort_proto::log::change::Change;
+use ringfort_proto::log::entry::{EntryId, Segment, SinkId};
+use ringfort_proto::log::progress::{Outcome, Progress};
+use ringfort_proto::log::request::{SinkRequest, SinkResponse};
+use ringfort_proto::log::tally::Tally;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::error::NodeError;
+
+const IDS_MAX: usize = 10_000;
+const PARKED_PAGE_MAX: usize = 100;
+/// The parked entries that one node names at a time.
+const PARKED_STEP: usize = 2000;
+const SHOWN_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Order {
+    /// Sends delivered events once more, with the same ids.
+    Resend,
+    /// Sends parked events once more.
+    Retry,
+    /// Gives parked events up.
+    Drop,
+    /// Sets waiting events aside, as if the receiver had rejected them.
+    Park,
+}
+
+/// Which events to list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Listing {
+    Parked,
+    Waiting,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Selection {
+    /// Whole hours.
+    Between {
+        from_ms: u64,
+        to_ms: u64,
+    },
+    Ids(Vec<String>),
+    All,
+}
+
+impl Order {
+    /// The entries with the outcome that this order changes.
+    fn candidates(self, progress: &Progress, feed: SinkId) -> Tally {
+        if self == Self::Resend { progress.with(feed, Outcome::Delivered) } else { progress.parked(feed) }
+    }
+}
+
+fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally> {
+    let mut all = BTreeMap::<Segment, Tally>::new();
+    ids.into_iter().for_each(|id| all.entry(id.segment).or_default().add(id.number));
+    all
+}
+
+impl SinkService {
+    pub(super) fn parked_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+        self.learn_changes();
+        let (state, book, mut all) = (self.control.state(), self.book(), Vec::new());
+        for fed in state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink)) {
+            let later = book.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
+            all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
+        }
+        all.sort();
+        all.truncate(limit);
+        SinkResponse::Parked(all)
+    }
+
+    pub(super) fn waiting_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
+        self.learn_changes();
+        let state = self.control.state();
+        let feeds = state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink));
+        let ids: BTreeSet<_> = feeds.flat_map(|fed| self.book().waiting(fed.id, fed.log, after, limit)).collect();
+        SinkResponse::Parked(ids.into_iter().take(limit).map(|id| (id, String::new())).collect())
+    }
+
+    async fn listed_ids(
+        &self,
+        name: &str,
+        listing: Listing,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> Result<Vec<(EntryId, String)>, NodeError> {
+        let mut all = BTreeMap::new();
+        let request = match listing {
+            Listing::Parked => SinkRequest::Parked { sink: name.to_owned(), after, limit },
+            Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
+        };
+        for (node, answer) in self.ask_all(request).await {
+            let SinkResponse::Parked(some) = answer else { return Err(self.not_listed(node, listing)) };
+            all.extend(some);
+        }
+        Ok(all.into_iter().take(limit).collect())
+    }
+
+    fn not_listed(&self, node: NodeId, listing: Listing) -> NodeError {
+        match self.control.state().member(node) {
+            Some(old) if listing == Listing::Waiting && Level::of(&old.release) < Level::TWO => {
+                let why = format!("this list needs release 0.4.0, but {} still runs {}", old.name, old.release);
+                Refused::Level(why).into()
+            }
+            Some(_) | None => not_told(node),
+        }
+    }
+
+    /// A page of the parked or waiting events, the oldest hour first.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn list(
+        &self,
+        name: &str,
+        listing: Listing,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<ParkedView>, NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        let after = after.map(|id| parse_id("after", id)).transpose()?;
+        if !(1..=PARKED_PAGE_MAX).contains(&limit) {
+            return Err(invalid("limit", format!("1 to {PARKED_PAGE_MAX}")));
+        }
+        let mut views = Vec::new();
+        for (id, why) in self.listed_ids(name, listing, after, limit).await? {
+            let change = self.keys.read_place(&id.place(), None).await?.and_then(|entry| Change::of(&entry));
+            let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
+                continue;
+            };
+            let shown = self.with_records(vec![((), id, change.clone())], SHOWN_BYTES_MAX).await.0.pop();
+            let event = shown
+                .filter(|((), change)| change.bytes() <= SHOWN_BYTES_MAX)
+                .map(|((), change)| event::render(self.cluster.who.cluster, id, &fed.bucket, &change));
+            views.push(ParkedView {
+                id: id.to_string(),
+                bucket: fed.bucket.clone(),
+                key: event::subject(&change.key.0),
+                why,
+                event,
+            });
+        }
+        Ok(views)
+    }
+
+    /// # Errors
+    /// [`NodeError`]. A part of the order may be in force; it can be repeated.
+    pub async fn order(
+        &self,
+        caller: &Caller,
+        name: &str,
+        order: Order,
+        selection: Selection,
+    ) -> Result<Affected, NodeError> {
+        let (_, feeds) = self.find(name).await?;
+        let chosen = self.select(name, &feeds, order, selection).await?;
+        let verb = match order {
+            Order::Resend => "resends events",
+            Order::Retry => "retries parked events",
+            Order::Drop => "drops parked events",
+            Order::Park => "parks waiting events",
+        };
+        self.control.order_in_words(caller, format!("{verb} of sink `{name}`"), Command::Note).await?;
+        let (feeds, number) = (&feeds, draw());
+        let amend = |(segment, numbers): (Segment, Tally)| async move {
+            let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
+            let stored = self.keys.read_place(&segment.place(), None).await?;
+            let mut progress = Progress::of(stored.as_deref());
+            let numbers = match order {
+                Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
+                Order::Resend | Order::Retry | Order::Drop => numbers.common(&order.candidates(&progress, fed.id)),
+            };
+            let chosen = numbers.count();
+            let mut events = chosen;
+            match order {
+                Order::Park => numbers.iter().for_each(|it| progress.park(fed.id, it, "an operator parked it")),
+                Order::Drop => numbers.iter().for_each(|it| progress.record(fed.id, it, Outcome::Dropped)),
+                Order::Resend | Order::Retry => events = progress.ask_again(fed.id, number, numbers).count(),
+            }
+            if events > 0 {
+                let replaced = stored.map(|stored| stored.context.clone()).unwrap_or_default();
+                self.keys.save_progress(segment, &progress, replaced).await?;
+            }
+            Ok::<_, NodeError>(Affected { events, gone: chosen - events })
+        };
+        let add = |all: Affected, one: Affected| async move {
+            Ok(Affected { events: all.events + one.events, gone: all.gone + one.gone })
+        };
+        stream::iter(chosen).map(amend).buffer_unordered(AT_ONCE).try_fold(Affected::default(), add).await
+    }
+
+    /// Those of these entries that the log holds. An outcome for an invented id would show in the balance.
+    async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
+        let mut found = Tally::default();
+        for number in numbers.iter().collect::<Vec<_>>() {
+            if self.keys.read_place(&EntryId { segment, number }.place(), None).await?.is_some() {
+                found.add(number);
+            }
+        }
+        Ok(found)
+    }
+
+    async fn select(
+        &self,
+        name: &str,
+        feeds: &[Fed],
+        order: Order,
+        selection: Selection,
+    ) -> Result<BTreeMap<Segment, Tally>, NodeError> {
+        // Senders may know outcomes that they have not saved yet.
+        self.ask_all(SinkRequest::Save).await;
+        let mut chosen = BTreeMap::new();
+        match selection {
+            Selection::Ids(ids) if ids.len() > IDS_MAX => {
+                return Err(invalid("ids", format!("at most {IDS_MAX} at a time")));
+            }
+            Selection::Ids(ids) => {
+                chosen = by_segment(ids.iter().map(|id| parse_id("ids", id)).collect::<Result<Vec<_>, _>>()?)
+            }
+            Selection::Between { .. } | Selection::All if order == Order::Park => {
+                return Err(invalid("ids", "name the events to park; to hold back all of them, pause the sink"));
+            }
+            Selection::Between { from_ms, to_ms } => {
+                for day in self.days(from_ms, to_ms)? {
+                    for fed in feeds {
+                        let found = self.progress_of(fed.log, &day).await?.into_iter();
+                        chosen.extend(found.map(|(segment, it)| (segment, order.candidates(&it, fed.id))));
+                    }
+                }
+            }
+            Selection::All if order == Order::Resend => {
+                return Err(invalid("from", "say from when to resend, or give `ids`"));
+            }
+            Selection::All => {
+                let mut after = None;
+                while let page @ [.., (last, _)] =
+                    &self.listed_ids(name, Listing::Parked, after, PARKED_STEP).await?[..]
+                {
+                    page.iter().for_each(|(id, _)| chosen.entry(id.segment).or_default().add(id.number));
+                    after = Some(*last);
+                }
+            }
+        }
+        chosen.retain(|_, numbers| !numbers.is_empty());
+        Ok(chosen)
+    }
+}

@@ -1,0 +1,116 @@
+//! Sinks and their undelivered changes in a backup.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+
+use super::{AT_ONCE, Fed, SinkService, feeds_of};
+use ringfort_base::{codec, redact, time};
+use ringfort_kv::list::Range;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_proto::log::entry::{Addressees, ENTRY, Segment, Slot};
+use ringfort_proto::log::pace;
+use ringfort_proto::log::progress::{Outcome, Progress};
+use ringfort_proto::log::sink::{Document, SITE, SinkCommand};
+use ringfort_proto::log::tally::Tally;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+const PAGE_ENTRIES: usize = 2000;
+
+/// A change that a sink had not delivered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedChange {
+    pub sink: String,
+    pub bucket: String,
+    /// [`Change::encode`] in base64.
+    pub entry: String,
+}
+
+/// A walk over the log of one bucket of one sink.
+pub struct Undelivered {
+    sink: String,
+    fed: Fed,
+    /// None at the end.
+    after: Option<Vec<u8>>,
+    /// Of the hour at which the walk stands.
+    progress: (Option<u64>, BTreeMap<Segment, Progress>),
+}
+
+/// Without their secrets. The link to a second site is not saved.
+pub fn documents(state: &State) -> BTreeMap<String, Document> {
+    let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
+    let public = |document: Document| Document { to: redact::secret_parameters(&document.to), ..document };
+    sinks.map(|(name, sink)| (name.clone(), public(sink.document()))).collect()
+}
+
+pub fn walks(state: &State) -> Vec<Undelivered> {
+    let sinks = state.sections.sinks.by_name.iter().filter(|(name, _)| *name != SITE);
+    let walk = |sink: &String, fed| Undelivered {
+        sink: sink.clone(),
+        fed,
+        after: Some(Vec::new()),
+        progress: Default::default(),
+    };
+    sinks.flat_map(|(name, sink)| feeds_of(state, sink).into_iter().map(move |fed| walk(name, fed))).collect()
+}
+
+impl SinkService {
+    /// The next waiting and parked changes; none at the end. Copies are left out, because a restored sink makes a new one.
+    pub async fn undelivered(&self, walk: &mut Undelivered) -> Result<Option<Vec<SavedChange>>, NodeError> {
+        let Some(after) = walk.after.take() else { return Ok(None) };
+        let (Fed { bucket, id: feed, log }, mut page, mut bytes) = (&walk.fed, Vec::new(), 0);
+        let collect = |key: &[u8], object: &Object| {
+            if let (Some(Slot::Entry(id)), Some(change)) = (Slot::of(*log, key), Change::of(object)) {
+                bytes += change.bytes();
+                page.push((id, change));
+            }
+            walk.after = (page.len() >= PAGE_ENTRIES || bytes >= 4 * pace::BYTES_MAX).then(|| key.to_vec());
+            walk.after.is_none()
+        };
+        self.keys
+            .visit_objects(*log, Range { prefix: vec![ENTRY], after, way: Way::Forward }, PAGE_ENTRIES, collect)
+            .await?;
+        let (mut saved, nothing) = (Vec::new(), Progress::default());
+        for (id, change) in page.into_iter().filter(|(_, change)| change.cause != Cause::Copy) {
+            let hour = id.segment.hour;
+            if walk.progress.0 != Some(hour) {
+                walk.progress = (Some(hour), self.progress_of(*log, &(hour..=hour)).await?);
+            }
+            let progress = walk.progress.1.get(&id.segment).unwrap_or(&nothing);
+            if !progress.lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number])).is_empty() {
+                saved.push(SavedChange {
+                    sink: walk.sink.clone(),
+                    bucket: bucket.clone(),
+                    entry: codec::base64(&change.encode().0),
+                });
+            }
+        }
+        Ok(Some(saved))
+    }
+
+    /// It comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    pub async fn restore(&self, caller: &Caller, name: String, saved: Document) -> Result<(), NodeError> {
+        let command =
+            SinkCommand::Put { name, definition: saved.parse()?, buckets: saved.buckets, secret: None, paused: true };
+        self.control.order(caller, Command::Sink(command)).await.map(drop)
+    }
+
+    /// Logs these changes again, under new ids.
+    pub(crate) async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
+        let view = &self.control.view();
+        let restore = |SavedChange { sink, bucket, entry }| async move {
+            let unfit = || NodeError::Unsuitable(format!("an undelivered change of sink `{sink}` cannot be read"));
+            let change = codec::from_base64(&entry).and_then(|bytes| Change::decode(&bytes)).ok_or_else(unfit)?;
+            let (feed, id) =
+                (view.state.sink(&sink)?.feeds.get(&bucket).ok_or_else(unfit)?.id, view.defined(&bucket)?.id);
+            let (log, _) = view.log_of(id).ok_or_else(unfit)?;
+            self.keys.log_for((log, Addressees::Only(feed)), id, Change { logged_ms: time::wall_ms(), ..change }).await
+        };
+        stream::iter(changes).map(restore).buffer_unordered(AT_ONCE).try_collect().await
+    }
+}

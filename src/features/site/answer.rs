@@ -1,0 +1,194 @@
+//! Answers the calls of the other site. Any node can, and keeps nothing between two calls.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::transfer::Packed;
+use super::{SiteService, invalid};
+use ringfort_base::id::ClusterId;
+use ringfort_proto::access::audit::Via;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::log::pace::Pace;
+use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
+use ringfort_proto::site::{Invite, Link, Role, SiteCommand, Terms, invite};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+const LEASE_MS_MAX: u64 = 3_600_000;
+
+/// What a secret opens.
+enum Admitted {
+    Invited(Invite),
+    Linked(Link),
+}
+
+fn forbidden(why: &str) -> NodeError {
+    NodeError::Forbidden(why.to_owned())
+}
+
+impl SiteService {
+    fn admitted(&self, secret: &str) -> Option<Admitted> {
+        self.control.check_membership().ok()?;
+        let (state, hash) = (self.control.state(), invite::hash(secret));
+        let site = &state.sections.site;
+        let invite = site.invite.as_ref().filter(|open| open.hash == hash && self.cluster.time_ms() < open.expires_ms);
+        let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
+        link.cloned().map(Admitted::Linked).or_else(|| invite.cloned().map(Admitted::Invited))
+    }
+
+    /// Whether this is the secret of the link or of an open invite.
+    #[must_use]
+    pub fn admits(&self, secret: &str) -> bool {
+        self.admitted(secret).is_some()
+    }
+
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn answer(&self, secret: &str, from: Option<IpAddr>, message: &[u8]) -> Result<Vec<u8>, NodeError> {
+        let admitted = self.admitted(secret).ok_or_else(|| forbidden("the link or the invite has ended"))?;
+        let Frame { cluster, body: call, .. } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
+        self.control.state().check_other_site(cluster)?;
+        let reply = match (admitted, call) {
+            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
+                Reply::Offer { stock: self.stock(&terms).await?, terms }
+            }
+            (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Survey(bucket))
+                if terms.buckets.contains(&bucket) =>
+            {
+                Reply::Contents(self.contents(&bucket).await?)
+            }
+            (Admitted::Invited(invite), Call::Accept { hash, theirs, is_new }) => {
+                self.check_without_survey(&invite.terms, &theirs).await?;
+                let link = self.answering(cluster, invite.terms, hash);
+                self.accept(link, theirs, Some(invite.hash), is_new, from).await?
+            }
+            (Admitted::Invited(invite), Call::AcceptSurveyed { hash, theirs, is_new }) => {
+                let link = self.answering(cluster, invite.terms, hash);
+                self.accept(link, theirs, Some(invite.hash), is_new, from).await?
+            }
+            (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
+            // The caller repeats a `link` that did not reach its end.
+            (
+                Admitted::Linked(link),
+                Call::Accept { theirs, is_new, .. } | Call::AcceptSurveyed { theirs, is_new, .. },
+            ) => self.accept(link, theirs, None, is_new, from).await?,
+            (Admitted::Linked(link), call) => self.answer_linked(&link, call).await?,
+        };
+        Ok(self.frame(reply).encode())
+    }
+
+    fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
+        Link { other, terms, role: Role::Answers(hash), since_ms: self.cluster.time_ms() }
+    }
+
+    /// A caller of release 0.3.0 has not checked its deleted keys and its records, and this site cannot see them.
+    async fn check_without_survey(
+        &self,
+        terms: &Terms,
+        theirs: &BTreeMap<String, Definition>,
+    ) -> Result<(), NodeError> {
+        let maps = self.control.state().newly_linked_maps(terms, theirs);
+        let stock = self.stock(terms).await?;
+        let on_both = stock.iter().filter(|(name, it)| it.has_values && !it.is_linked && theirs.contains_key(*name));
+        let Some(name) = maps.iter().chain(on_both.map(|(name, _)| name)).next() else { return Ok(()) };
+        let why =
+            format!("bucket `{name}` is a map, or exists on both sites; to link it, update the calling site to 0.4.0");
+        Err(Reason::Conflict.because(why).into())
+    }
+
+    async fn accept(
+        &self,
+        link: Link,
+        theirs: BTreeMap<String, Definition>,
+        invite: Option<[u8; 32]>,
+        is_new_there: bool,
+        from: Option<IpAddr>,
+    ) -> Result<Reply, NodeError> {
+        if invite.is_none() {
+            // This node may not know yet that the link was removed.
+            self.control.group.catch_up().await?;
+            if self.control.state().site_link() != Some(&link) {
+                return Err(forbidden("the link has ended"));
+            }
+        }
+        let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
+        self.require_level_for_maps(&caller, &link.terms, &theirs).await?;
+        let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
+        self.control.order(&caller, Command::Site(command)).await.map(|_| Reply::Done)
+    }
+
+    async fn answer_linked(&self, link: &Link, call: Call) -> Result<Reply, NodeError> {
+        let (terms, direction) = (&link.terms, link.terms.direction);
+        Ok(match call {
+            Call::Beat(mut theirs) => {
+                let error = theirs.error.take();
+                self.spread(News::Contact { theirs: Some(theirs), error });
+                Reply::Beat {
+                    report: self.report(terms).await,
+                    wall_ms: self.cluster.time_ms(),
+                    wish: self.open_wish(),
+                }
+            }
+            Call::Deliver(delivery) if direction.receives() => {
+                let again = match delivery {
+                    Some((floors, parcel)) => self.unpack(terms, &floors, parcel).await.for_the_sender()?,
+                    None => Vec::new(),
+                };
+                Reply::Delivered { floors: self.floors(), again }
+            }
+            Call::Fetch { done, lease_ms } if direction.sends() => {
+                self.fetch(terms, done, lease_ms, Pace::FULL).await?
+            }
+            Call::FetchSome { done, lease_ms, entries_max } if direction.sends() => {
+                self.fetch(terms, done, lease_ms, Pace::of(entries_max)).await?
+            }
+            Call::Read(wanted) if direction.sends() => {
+                let Packed { parcel, rest, stuck } = self.pack(terms, wanted, Pace::FULL).await;
+                // The caller asks for them again, and withholds them when nothing else is left.
+                let rest = [rest, stuck.keys].concat();
+                match stuck.error {
+                    Some(error) if parcel.objects.is_empty() => return Err(error),
+                    Some(_) | None => Reply::Parcel { batch: None, parcel, rest },
+                }
+            }
+            Call::Withhold { batch, keys } if direction.sends() => {
+                self.withhold(&batch, &keys).await.map(|()| Reply::Done)?
+            }
+            Call::Compare { bucket, after, until, sum, now_ms } if terms.buckets.contains(&bucket) => {
+                Reply::Page(Some(self.page(&bucket, &after, until, now_ms).await?).filter(|page| page.sum() != sum))
+            }
+            Call::Grant(granted) => {
+                self.spread(News::Granted(granted));
+                Reply::Done
+            }
+            Call::Offer
+            | Call::Accept { .. }
+            | Call::AcceptSurveyed { .. }
+            | Call::Deliver(_)
+            | Call::Fetch { .. }
+            | Call::FetchSome { .. }
+            | Call::Withhold { .. }
+            | Call::Survey(_)
+            | Call::Read(_)
+            | Call::Compare { .. } => {
+                return Err(forbidden("the link does not cover this direction or bucket"));
+            }
+        })
+    }
+
+    async fn fetch(&self, terms: &Terms, done: Option<String>, lease_ms: u64, pace: Pace) -> Result<Reply, NodeError> {
+        if let Some(batch) = done {
+            self.confirm(&batch).await?;
+        }
+        let lease = Duration::from_millis(lease_ms.clamp(1000, LEASE_MS_MAX));
+        let Some(batch) = self.next_batch(lease, pace).await? else {
+            return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
+        };
+        let Packed { parcel, rest, stuck } = self.pack(terms, batch.keys, pace).await;
+        self.withhold(&batch.name, &stuck.keys).await?;
+        Ok(Reply::Parcel { batch: Some(batch.name), parcel, rest })
+    }
+}

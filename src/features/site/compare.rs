@@ -1,0 +1,126 @@
+//! Compares the linked buckets of both sites page by page. Only a page whose sums differ crosses the line.
+
+use std::sync::Arc;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use super::driver::BEAT;
+use super::line::Line;
+use super::view::{BucketComparison, Comparison, Difference};
+use super::{SiteService, failed, unexpected};
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
+use ringfort_base::{checksum, time};
+use ringfort_kv::list::Range;
+use ringfort_kv::list::walk::{Ready, Walk};
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::site::Link;
+use ringfort_proto::site::exchange::{Call, Compared, News, Page, Reply};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::{draw, now_ms};
+use ringfort_runtime::error::NodeError;
+
+/// Keys in a page, deleted ones included.
+const PAGE_KEYS: usize = 2 * ROWS_MAX;
+
+fn view(compared: Compared) -> BucketComparison {
+    let difference = |(Blob(key), here, there): (Blob, bool, bool)| Difference {
+        key: String::from_utf8(key.to_vec()).unwrap_or_else(|_| percent_encode(&key, NON_ALPHANUMERIC).to_string()),
+        how: match (here, there) {
+            (true, true) => "other version",
+            (true, false) => "only here",
+            (false, _) => "only there",
+        }
+        .to_owned(),
+    };
+    let Compared { bucket, keys_here, keys_there, differing, named } = compared;
+    BucketComparison { bucket, keys_here, keys_there, differing, examples: named.into_iter().map(difference).collect() }
+}
+
+impl SiteService {
+    /// Reads all keys of the linked buckets on both sites. Changes that are under way show as differences.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn compare(&self, caller: &Caller) -> Result<Comparison, NodeError> {
+        let _place = self.permits.long_job()?;
+        self.control.catch_up_if_possible().await;
+        let link = self.current_link()?;
+        let all = match link.dial() {
+            Some(dial) => self.compare_over(&mut Line::new(self, link.other, dial), &link).await?,
+            None => self.wish_comparison().await?,
+        };
+        self.control.recheck(caller)?;
+        Ok(Comparison { equal: all.iter().all(|one| one.differing == 0), buckets: all.into_iter().map(view).collect() })
+    }
+
+    /// This site cannot call, so it leaves a wish for the other's next call.
+    async fn wish_comparison(&self) -> Result<Vec<Compared>, NodeError> {
+        let (wish, began) = (draw(), time::mono());
+        loop {
+            if let Some(result) = self.take_granted(wish) {
+                let all = result.map_err(|why| failed(format!("the calling site reports: {why}")))?;
+                return Ok(all.into_iter().map(Compared::reversed).collect());
+            }
+            if self.stopping.has_begun() {
+                return Err(NodeError::Stopping);
+            }
+            if began.elapsed() > OPERATION_BUDGET && self.is_silent() {
+                return Err(failed("the other site does not call, so the sites cannot be compared now"));
+            }
+            self.spread(News::Wish(wish));
+            tokio::time::sleep(BEAT / 4).await;
+        }
+    }
+
+    pub(super) async fn compare_over(&self, line: &mut Line<'_>, link: &Link) -> Result<Vec<Compared>, NodeError> {
+        let mut all = Vec::new();
+        for bucket in &link.terms.buckets {
+            let (mut compared, mut next) =
+                (Compared { bucket: bucket.clone(), ..Compared::default() }, Some(Blob::default()));
+            while let Some(after) = next {
+                let now_ms = self.cluster.time_ms();
+                let mine = self.page(bucket, &after, None, now_ms).await?;
+                let (until, sum) = (mine.until.clone(), mine.sum());
+                let call = Call::Compare { bucket: bucket.clone(), after: after.clone(), until, sum, now_ms };
+                let Reply::Page(theirs) = line.call(call).await? else { return Err(unexpected()) };
+                let theirs = theirs.as_ref().unwrap_or(&mine);
+                if theirs.until.as_ref().is_some_and(|until| *until <= after) {
+                    return Err(unexpected());
+                }
+                compared.add(&mine, theirs);
+                next = theirs.until.clone();
+            }
+            all.push(compared);
+        }
+        Ok(all)
+    }
+
+    /// The keys behind `after`. The page ends at `until`, or earlier if it is full.
+    pub(super) async fn page(
+        &self,
+        bucket: &str,
+        after: &Blob,
+        until: Option<Blob>,
+        wall_ms: u64,
+    ) -> Result<Page, NodeError> {
+        let (id, turn) = (self.control.view().named(bucket)?.id, Arc::new(self.permits.list_turn().await?));
+        let range = Range { prefix: Vec::new(), after: after.0.to_vec(), way: Way::Forward };
+        let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, turn);
+        let (mut page, mut seen) = (Page { rows: Vec::new(), until }, 0);
+        while seen < PAGE_KEYS {
+            match walk.ready() {
+                Ready::Entry(entry) if page.until.as_ref().is_none_or(|until| entry.key() <= &*until.0) => {
+                    seen += 1;
+                    if entry.live(wall_ms).is_some() {
+                        let print = checksum::sha256_u64(&[entry.object.etag(wall_ms).as_bytes()]);
+                        page.rows.push((Blob(entry.key().to_vec().into()), print));
+                    }
+                }
+                Ready::Entry(_) | Ready::End => return Ok(page),
+                Ready::Wanting => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+            }
+        }
+        Ok(Page { until: Some(Blob(walk.behind().to_vec().into())), ..page })
+    }
+}

@@ -1,0 +1,128 @@
+//! On the calling site, the first member that is up drives the link. It sends, receives, reports and compares, each on its own
+//! connection. Two drivers at a time do no harm, so there is no election.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::flow::Flow;
+use super::line::Line;
+use super::{SiteService, unexpected};
+use ringfort_base::backoff::Backoff;
+use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
+use ringfort_proto::site::{Dial, Link};
+use ringfort_runtime::cluster::view::draw;
+
+pub(super) const BEAT: Duration = Duration::from_secs(1);
+/// How often a node looks whether it is the driver.
+const TICK: Duration = Duration::from_millis(500);
+const RETRY_FIRST: Duration = Duration::from_millis(200);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+
+impl SiteService {
+    /// Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut moved = self.control.moved();
+        while !self.stopping.has_begun() {
+            moved.mark_unchanged();
+            let (link, is_linked) = (self.driven_link(), self.control.state().site_link().is_some());
+            let drive = async {
+                match link.as_ref().and_then(|link| Some((link, link.dial()?))) {
+                    Some((link, dial)) => Box::pin(self.drive(link, dial)).await,
+                    None if is_linked => sleep(TICK).await,
+                    None => drop(moved.changed().await),
+                }
+            };
+            let changed = async {
+                while link.is_some() && self.driven_link() == link {
+                    sleep(TICK).await;
+                }
+            };
+            tokio::select! {
+                () = drive => {}
+                () = changed, if link.is_some() => {}
+                () = self.stopping.begun() => {}
+            }
+        }
+    }
+
+    fn driven_link(&self) -> Option<Link> {
+        let state = self.control.state();
+        let link = state.site_link().filter(|link| link.dial().is_some())?;
+        let first = state.members.keys().find(|node| state.member(**node).is_some() && self.cluster.is_up(**node));
+        (first == Some(&self.cluster.who.node) && self.cluster.is_serving()).then(|| link.clone())
+    }
+
+    async fn drive(&self, link: &Link, dial: &Dial) {
+        let (errors, wish) = (<[Mutex<Option<String>>; 2]>::default(), watch::Sender::new(None));
+        let ([sending, receiving], line) = (&errors, || Line::new(self, link.other, dial));
+        tokio::join!(
+            self.keep_flowing(link, line(), true, sending),
+            self.keep_flowing(link, line(), false, receiving),
+            self.keep_reporting(link, line(), &errors, &wish),
+            self.keep_granting(link, line(), wish.subscribe()),
+        );
+    }
+
+    async fn keep_flowing(&self, link: &Link, line: Line<'_>, is_outgoing: bool, error: &Mutex<Option<String>>) {
+        let direction = if is_outgoing { link.terms.direction } else { link.terms.direction.reversed() };
+        if !direction.sends() {
+            return;
+        }
+        let mut flow = Flow::new(self, link, line, is_outgoing);
+        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
+        loop {
+            let outcome = if is_outgoing { Box::pin(flow.send()).await } else { Box::pin(flow.receive()).await };
+            *error.lock() = outcome.as_ref().err().map(ToString::to_string).or_else(|| flow.why_keys_wait());
+            match outcome {
+                Ok(()) => backoff.reset(),
+                Err(_) => sleep(backoff.wait(draw()).max(flow.retry_after())).await,
+            }
+        }
+    }
+
+    async fn keep_reporting(
+        &self,
+        link: &Link,
+        mut line: Line<'_>,
+        errors: &[Mutex<Option<String>>],
+        wishes: &watch::Sender<Option<u64>>,
+    ) {
+        let mut skew_ms = 0;
+        loop {
+            let error = errors.iter().find_map(|error| error.lock().clone());
+            let told = error.as_ref().map(|error| format!("the calling site reports: {error}"));
+            let report = Report { error: told, skew_ms, ..self.report(&link.terms).await };
+            let sent_ms = self.cluster.time_ms();
+            self.spread(match line.call(Call::Beat(report)).await {
+                Ok(Reply::Beat { report, wall_ms, wish }) => {
+                    skew_ms = exchange::skew_ms(sent_ms, self.cluster.time_ms(), wall_ms);
+                    wishes.send_replace(wish);
+                    News::Contact { theirs: Some(Report { skew_ms, ..report }), error }
+                }
+                other => {
+                    News::Contact { theirs: None, error: Some(other.err().unwrap_or_else(unexpected).to_string()) }
+                }
+            });
+            sleep(BEAT.max(line.retry_after)).await;
+        }
+    }
+
+    /// Compares the sites whenever the other one wishes it.
+    async fn keep_granting(&self, link: &Link, mut line: Line<'_>, mut wishes: watch::Receiver<Option<u64>>) {
+        let mut last = None;
+        while wishes.changed().await.is_ok() {
+            let Some(wish) = *wishes.borrow_and_update() else { continue };
+            let granted = match last.take() {
+                Some((number, result)) if number == wish => (number, result),
+                _ => (wish, self.compare_over(&mut line, link).await.map_err(|error| error.to_string())),
+            };
+            // If this call fails, the wish comes again.
+            let _repeated = line.call(Call::Grant(granted.clone())).await;
+            last = Some(granted);
+        }
+    }
+}

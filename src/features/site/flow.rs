@@ -1,0 +1,221 @@
+//! One direction of the link, as the calling site drives it: one batch after the other, each in one or more parcels. Batches
+//! shrink on a slow line. Keys that cannot cross are withheld from their batch, so that the rest of it can be confirmed.
+
+use std::time::{Duration, Instant};
+
+use hyper::StatusCode;
+
+use super::line::Line;
+use super::transfer::{Packed, Stuck, Unpacked};
+use super::{SiteService, failed, unexpected};
+use ringfort_base::time;
+use ringfort_proto::log::pace::{Load, Pace};
+use ringfort_proto::log::sink::SITE;
+use ringfort_proto::site::Link;
+use ringfort_proto::site::exchange::{Call, Floors, Parcel, Reply, Wanted};
+use ringfort_runtime::error::NodeError;
+
+/// The changes of a batch that fails come again after its lease.
+const LEASE_MIN: Duration = Duration::from_secs(5);
+const LEASE_MAX: Duration = Duration::from_secs(3600);
+/// Parcels of one batch in a row that the receiver may ask for again in full.
+const FRUITLESS_MAX: u32 = 8;
+/// Withheld keys are tried again within this time, so their error shows for as long as they fail.
+const STUCK_SHOWN: Duration = Duration::from_secs(10);
+
+pub(super) struct Flow<'s> {
+    site: &'s SiteService,
+    link: &'s Link,
+    line: Line<'s>,
+    pace: Pace,
+    /// Grows with the time that a batch takes, so that a slow line can still confirm it.
+    lease: Duration,
+    /// When sending: the other site's last floors.
+    floors: Option<Floors>,
+    /// When receiving: the batch that the next call confirms.
+    done: Option<String>,
+    /// When and why keys were last withheld.
+    stuck: Option<(Instant, String)>,
+}
+
+/// Counts the parcels of a batch that made no progress.
+#[derive(Default)]
+struct Fruitless(u32);
+
+impl Fruitless {
+    fn note(&mut self, sent: usize, again: usize) -> Result<(), NodeError> {
+        self.0 = if again > 0 && again >= sent { self.0 + 1 } else { 0 };
+        if self.0 > FRUITLESS_MAX { Err(failed("the receiving site keeps asking for the same keys")) } else { Ok(()) }
+    }
+}
+
+impl<'s> Flow<'s> {
+    pub(super) fn new(site: &'s SiteService, link: &'s Link, line: Line<'s>, is_outgoing: bool) -> Self {
+        // A download fails only when it stalls, so it can begin at the full size.
+        let pace = if is_outgoing { Pace::CAUTIOUS } else { Pace::FULL };
+        Self { site, link, line, pace, lease: LEASE_MIN, floors: None, done: None, stuck: None }
+    }
+
+    pub(super) fn why_keys_wait(&self) -> Option<String> {
+        self.stuck.as_ref().filter(|(since, _)| since.elapsed() < STUCK_SHOWN).map(|(_, why)| why.clone())
+    }
+
+    pub(super) fn retry_after(&self) -> Duration {
+        self.line.retry_after
+    }
+
+    /// Sends one batch.
+    pub(super) async fn send(&mut self) -> Result<(), NodeError> {
+        // Without floors the line may be down, and then no batch is taken.
+        if self.floors.is_none() {
+            let Reply::Delivered { floors, .. } = self.line.call(Call::Deliver(None)).await? else {
+                return Err(unexpected());
+            };
+            self.floors = Some(floors);
+        }
+        let Some(batch) = self.site.next_batch(self.lease, self.pace).await? else { return Ok(()) };
+        let began = time::mono();
+        let keys = batch.keys.len();
+        let stuck = self.send_keys(batch.keys, batch.entries).await;
+        self.note_duration(began);
+        if let Err(error) = self.site.withhold(&batch.name, &stuck.keys).await {
+            self.site.sinks.release(SITE, &batch.name).await?;
+            return Err(stuck.error.unwrap_or(error));
+        }
+        self.site.confirm(&batch.name).await?;
+        self.end_batch(stuck, keys)
+    }
+
+    /// Returns the keys that have not arrived.
+    async fn send_keys(&mut self, mut wanted: Vec<Wanted>, entries: usize) -> Stuck {
+        let mut stuck = Stuck::default();
+        let mut fruitless = Fruitless::default();
+        while !wanted.is_empty()
+            && let Some(floors) = self.floors.clone()
+        {
+            let Packed { parcel, rest, stuck: unread } = self.site.pack(&self.link.terms, wanted, self.pace).await;
+            stuck.join(unread);
+            wanted = rest;
+            if parcel.objects.is_empty() {
+                continue;
+            }
+            let sent: Vec<Wanted> = parcel.objects.iter().map(|(key, _)| key.clone()).collect();
+            let again = self.deliver(floors, parcel, entries).await;
+            match again.and_then(|again| fruitless.note(sent.len(), again.len()).map(|()| again)) {
+                Ok(again) => wanted.extend(again),
+                Err(error) => stuck.add(sent, error),
+            }
+        }
+        stuck.keys.extend(wanted);
+        stuck
+    }
+
+    /// Returns the keys that the other site wants again. After a failure of the line this flow has no floors.
+    async fn deliver(&mut self, floors: Floors, parcel: Parcel, entries: usize) -> Result<Vec<Wanted>, NodeError> {
+        let load = Load { entries, bytes: parcel.bytes_about() };
+        let deadline = Duration::from_millis(self.pace.deadline_ms(load));
+        let began = time::mono();
+        let reply = self.line.call_within(Call::Deliver(Some((floors, parcel))), deadline).await;
+        let took_ms = time::millis(began.elapsed());
+        match reply {
+            Ok(Reply::Delivered { floors, again }) => {
+                self.pace.succeeded(load, took_ms);
+                self.floors = Some(floors);
+                Ok(again)
+            }
+            other => {
+                if self.line.may_be_too_large() {
+                    self.pace.failed(load, took_ms);
+                    self.floors = None;
+                }
+                Err(other.err().unwrap_or_else(unexpected))
+            }
+        }
+    }
+
+    /// Receives one batch.
+    pub(super) async fn receive(&mut self) -> Result<(), NodeError> {
+        let began = time::mono();
+        let mut floors = self.site.floors();
+        let Reply::Parcel { batch, mut parcel, mut rest } = self.fetch().await? else { return Err(unexpected()) };
+        let Some(batch) = batch else { return Ok(()) };
+        let keys = parcel.objects.len() + rest.len();
+        let mut stuck = Stuck::default();
+        let mut fruitless = Fruitless::default();
+        loop {
+            let count = parcel.objects.len();
+            let Unpacked { again, stuck: unmerged, .. } = self.site.unpack(&self.link.terms, &floors, parcel).await;
+            stuck.join(unmerged);
+            let has_progress = fruitless.note(count, again.len());
+            let wanted = [rest, again].concat();
+            if wanted.is_empty() {
+                break;
+            }
+            floors = self.site.floors();
+            let read = async { has_progress.and(Ok(self.line.call(Call::Read(wanted.clone())).await?)) };
+            match read.await {
+                Ok(Reply::Parcel { parcel: next, rest: later, .. }) => (parcel, rest) = (next, later),
+                other => {
+                    if self.line.may_be_too_large() {
+                        self.pace.failed(Load { entries: keys, bytes: 0 }, 0);
+                    }
+                    break stuck.add(wanted, other.err().unwrap_or_else(unexpected));
+                }
+            }
+        }
+        self.note_duration(began);
+        if !stuck.keys.is_empty() {
+            // If this fails, the batch stays unconfirmed and all of it comes again.
+            let withheld = self.line.call(Call::Withhold { batch: batch.clone(), keys: stuck.keys.clone() }).await;
+            if !matches!(withheld, Ok(Reply::Done)) {
+                return Err(stuck.error.unwrap_or_else(unexpected));
+            }
+        }
+        self.done = Some(batch);
+        self.end_batch(stuck, keys)
+    }
+
+    async fn fetch(&mut self) -> Result<Reply, NodeError> {
+        // It is kept until an answer shows that it has arrived. A confirmation may be repeated.
+        let done = self.done.clone();
+        let lease_ms = time::millis(self.lease);
+        let entries_max = self.pace.entries_max();
+        let call = if self.pace == Pace::FULL {
+            Call::Fetch { done, lease_ms }
+        } else {
+            Call::FetchSome { done, lease_ms, entries_max }
+        };
+        let began = time::mono();
+        let reply = self.line.call(call).await;
+        match &reply {
+            // The lost answer had the batch, which is now leased. That the next try found nothing says nothing of the size.
+            Ok(Reply::Parcel { .. }) if self.line.lost_an_answer => {
+                self.done = None;
+                self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0);
+            }
+            Ok(Reply::Parcel { batch, parcel, rest }) => {
+                self.done = None;
+                // Several entries may name one key, so a batch counts as full whenever there is one.
+                let entries = if batch.is_some() { entries_max } else { rest.len() };
+                self.pace.succeeded(Load { entries, bytes: parcel.bytes_about() }, time::millis(began.elapsed()));
+            }
+            // Release 0.3.0 knows only full batches.
+            Err(_) if self.line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) => self.pace = Pace::FULL,
+            Err(_) if self.line.may_be_too_large() => self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0),
+            // The confirmation may be what is refused.
+            Ok(_) | Err(_) => self.done = None,
+        }
+        reply
+    }
+
+    fn note_duration(&mut self, began: Instant) {
+        self.lease = (began.elapsed() * 3).clamp(LEASE_MIN, LEASE_MAX);
+    }
+
+    /// A batch of `keys` has failed if none of them has crossed. Otherwise the next one follows without a pause.
+    fn end_batch(&mut self, stuck: Stuck, keys: usize) -> Result<(), NodeError> {
+        let Some(error) = stuck.error else { return Ok(()) };
+        self.stuck = Some((time::mono(), error.to_string()));
+        if stuck.keys.len() >= keys { Err(error) } else { Ok(()) }
+    }
+}

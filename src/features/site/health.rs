@@ -1,0 +1,249 @@
+//! How the link is doing: what the nodes tell each other of it, its view, its alarms, its metrics and its part of a bundle.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use parking_lot::MutexGuard;
+use serde_json::json;
+
+use super::SiteService;
+use super::line::TEXT_CHARS_MAX;
+use super::view::{Backlog, LinkView, OpenInvite, SiteView};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
+use ringfort_base::time;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::log::sink::SITE;
+use ringfort_proto::message::Notice;
+use ringfort_proto::site::exchange::{Compared, News, Report};
+use ringfort_proto::site::{Link, Terms};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// The other site reports every second.
+const SILENT_MS: u64 = 8_000;
+/// A request that still waits repeats its wish sooner.
+const WISH_MS: u64 = 3_000;
+
+/// What this node knows of the link. Times are by the steady clock.
+#[derive(Default)]
+pub(super) struct Contact {
+    /// The `since_ms` of the link that this is about.
+    link: Option<u64>,
+    /// When the link last worked, or when this node learned of it.
+    good_ms: u64,
+    heard: Option<(u64, Report)>,
+    error: Option<(u64, String)>,
+    is_failing: bool,
+    /// Comparisons that requests on this site wait for, each with its result.
+    wishes: BTreeMap<u64, Wish>,
+}
+
+#[derive(Default)]
+struct Wish {
+    at_ms: u64,
+    granted: Option<Result<Vec<Compared>, String>>,
+}
+
+impl Contact {
+    fn is_silent(&self) -> bool {
+        now_ms().saturating_sub(self.heard.as_ref().map_or(self.good_ms, |(at_ms, _)| *at_ms)) > SILENT_MS
+    }
+
+    /// Why the link does not work now.
+    fn failure(&self) -> Option<String> {
+        let error = self.error.as_ref().filter(|_| self.is_failing).map(|(_, error)| error.clone());
+        error.or_else(|| self.is_silent().then(|| "nothing comes from the other site".to_owned()))
+    }
+
+    fn skew_ms(&self) -> u64 {
+        self.heard.as_ref().map_or(0, |(_, report)| report.skew_ms)
+    }
+
+    fn failing_ms(&self) -> u64 {
+        self.failure().map_or(0, |_| now_ms().saturating_sub(self.good_ms))
+    }
+}
+
+fn wall_time(steady_ms: u64) -> String {
+    time::rfc3339(time::wall_ms().saturating_sub(now_ms().saturating_sub(steady_ms)))
+}
+
+impl SiteService {
+    fn contact(&self) -> MutexGuard<'_, Contact> {
+        let (link, mut contact) = (self.control.state().site_link().map(|link| link.since_ms), self.contact.lock());
+        if contact.link != link || link.is_none() {
+            *contact = Contact { link, good_ms: now_ms(), ..Contact::default() };
+        }
+        contact.wishes.retain(|_, wish| now_ms() < wish.at_ms + WISH_MS);
+        contact
+    }
+
+    /// Tells all nodes of this cluster.
+    pub(super) fn spread(&self, mut news: News) {
+        if let News::Contact { theirs, error } = &mut news {
+            *error = error.take().map(|text| text.chars().take(TEXT_CHARS_MAX).collect());
+            if let Some(theirs) = theirs {
+                theirs.error = None;
+                theirs.oldest.take_if(|text| time::parse_rfc3339(text).is_none());
+            }
+        }
+        let (state, notice) = (self.control.state(), Notice::Site(Box::new(news.clone())));
+        let others = state.members.keys().filter(|node| **node != self.cluster.who.node && self.cluster.is_up(**node));
+        others.for_each(|node| self.cluster.say(*node, &notice));
+        self.hear(news);
+    }
+
+    pub fn hear(&self, news: News) {
+        let (mut contact, now_ms) = (self.contact(), now_ms());
+        match news {
+            News::Contact { theirs, error } => {
+                match &error {
+                    Some(error) if !contact.is_failing => tracing::warn!(error, "the link to the second site fails"),
+                    None if contact.is_failing => tracing::info!("the link to the second site works again"),
+                    Some(_) | None => {}
+                }
+                contact.is_failing = error.is_some();
+                contact.heard = theirs.map(|report| (now_ms, report)).or(contact.heard.take());
+                match error {
+                    Some(error) => contact.error = Some((now_ms, error)),
+                    None => contact.good_ms = now_ms,
+                }
+            }
+            News::Wish(number) => contact.wishes.entry(number).or_default().at_ms = now_ms,
+            News::Granted((number, result)) => {
+                if let Some(wish) = contact.wishes.get_mut(&number) {
+                    wish.granted = Some(result);
+                }
+            }
+        }
+    }
+
+    pub(super) fn open_wish(&self) -> Option<u64> {
+        self.contact().wishes.iter().find(|(_, wish)| wish.granted.is_none()).map(|(number, _)| *number)
+    }
+
+    pub(super) fn take_granted(&self, number: u64) -> Option<Result<Vec<Compared>, String>> {
+        self.contact().wishes.get(&number)?.granted.clone()
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.contact().is_silent()
+    }
+
+    pub(super) async fn report(&self, terms: &Terms) -> Report {
+        let sink = if terms.direction.sends() { self.sinks.view(SITE, false).await.ok() } else { None };
+        sink.map(|sink| Report { waiting: sink.waiting, oldest: sink.oldest, ..Report::default() }).unwrap_or_default()
+    }
+
+    pub async fn view(&self) -> SiteView {
+        let state = self.control.state();
+        let invite = state.sections.site.invite.as_ref().filter(|invite| self.cluster.time_ms() < invite.expires_ms);
+        let invite = invite.map(|invite| OpenInvite {
+            buckets: invite.terms.buckets.iter().cloned().collect(),
+            direction: invite.terms.direction,
+            expires: time::rfc3339(invite.expires_ms),
+        });
+        match state.site_link() {
+            Some(link) => SiteView { link: Some(self.link_view(link).await), invite },
+            None => SiteView { link: None, invite },
+        }
+    }
+
+    async fn link_view(&self, link: &Link) -> LinkView {
+        let direction = link.terms.direction;
+        let sink = if direction.sends() { self.sinks.view(SITE, false).await.ok() } else { None };
+        let (contact, is_copying) = (self.contact(), sink.as_ref().is_some_and(|sink| !sink.copying.is_empty()));
+        let (failure, parked) = (contact.failure(), sink.as_ref().map_or(0, |sink| sink.parked));
+        let outgoing = sink.map(|sink| Backlog { waiting: sink.waiting, oldest: sink.oldest });
+        let told = contact.heard.as_ref().filter(|_| direction.receives());
+        let incoming = told.map(|(_, report)| Backlog { waiting: report.waiting, oldest: report.oldest.clone() });
+        let state = match () {
+            () if failure.is_some() => "failing",
+            () if contact.heard.is_none() => "connecting",
+            () if is_copying => "copying",
+            () if outgoing.iter().chain(&incoming).any(|backlog| backlog.waiting > 0) => "sending",
+            () => "idle",
+        };
+        let old_error = contact.error.as_ref().filter(|_| contact.is_failing || failure.is_none());
+        LinkView {
+            cluster: link.other.to_string(),
+            buckets: link.terms.buckets.iter().cloned().collect(),
+            direction,
+            since: time::rfc3339(link.since_ms),
+            addresses: link.dial().map(|dial| dial.addresses.clone()).unwrap_or_default(),
+            state: state.to_owned(),
+            outgoing,
+            incoming,
+            parked,
+            last_contact: contact.heard.as_ref().map(|(at_ms, _)| wall_time(*at_ms)),
+            last_error: failure.or_else(|| old_error.map(|(_, error)| error.clone())),
+            last_error_at: old_error.map(|(at_ms, _)| wall_time(*at_ms)),
+            clock_skew_ms: contact.skew_ms(),
+        }
+    }
+}
+
+impl Subsystem for SiteService {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (contact, gauge) = (self.contact(), |name, help, value| Gauge { name, help, value });
+        let [sent, received] = [&self.sent, &self.received].map(|count| count.load(Ordering::Relaxed));
+        vec![
+            gauge("ringfort_site_linked", "1 if the cluster has a second site.", u64::from(contact.link.is_some())),
+            gauge("ringfort_site_failing_seconds", "How long the link has failed.", contact.failing_ms() / 1000),
+            gauge("ringfort_site_clock_skew_seconds", "How far the sites' clocks differ.", contact.skew_ms() / 1000),
+            gauge("ringfort_site_keys_sent_total", "Keys that this machine sent to the second site.", sent),
+            gauge("ringfort_site_keys_received_total", "Keys that this machine stored from the second site.", received),
+        ]
+    }
+
+    /// They quote no error, because an error may name an address and alarms go into bundles.
+    fn findings(&self) -> Vec<Finding> {
+        let Some(behind_ms) = self.control.state().site_link().map(|link| link.terms.behind_ms) else {
+            return Vec::new();
+        };
+        let contact = self.contact();
+        let failing = (contact.failing_ms() > behind_ms).then(|| {
+            let cause =
+                format!("The link to the second site has failed for more than {}.", time::short_duration(behind_ms));
+            let to_do =
+                "See why with `ringfort site show`. If the other site is gone for good, run `ringfort site rm`.";
+            Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
+        });
+        let skewed = (contact.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
+            let cause = format!(
+                "The clocks of the two sites differ by {} s. In lww buckets, the site that is ahead wins conflicts.",
+                contact.skew_ms() / 1000
+            );
+            Finding::new(
+                Code::SiteClockSkew,
+                Subject::Cluster,
+                cause,
+                "Set the clocks of both sites, by NTP if you can.".to_owned(),
+            )
+        });
+        failing.into_iter().chain(skewed).collect()
+    }
+
+    /// Without addresses, and without errors that may name them.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("site", async {
+            let backlog = |it: Option<Backlog>| it.map(|it| json!({ "waiting": it.waiting, "since": it.oldest }));
+            let link = self.view().await.link.map(|it| {
+                json!({
+                    "state": it.state,
+                    "kind": it.direction,
+                    "count": it.buckets.len(),
+                    "since": it.since,
+                    "heard": it.last_contact,
+                    "failed_at": it.last_error_at,
+                    "outgoing": backlog(it.outgoing),
+                    "incoming": backlog(it.incoming),
+                    "clock_skew_ms": it.clock_skew_ms,
+                })
+            });
+            json!({ "link": link })
+        }))
+    }
+}

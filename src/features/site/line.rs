@@ -1,0 +1,205 @@
+//! One connection to any machine of the other site. After a failure it tries the next machine.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use rustls::pki_types::CertificateDer;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::{SiteService, failed};
+use ringfort_base::id::ClusterId;
+use ringfort_net::call::Endpoint;
+use ringfort_net::call::session::{Answer, Session};
+use ringfort_net::roots;
+use ringfort_proto::site::Dial;
+use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How long the other site may send nothing.
+const PATIENCE: Duration = Duration::from_secs(20);
+const ADDRESSES_MAX: usize = 16;
+const ADDRESS_BYTES_MAX: usize = 300;
+/// Of a text from the other site.
+pub(super) const TEXT_CHARS_MAX: usize = 600;
+/// Every certificate that a cluster issues to its machines has this name. A check against it needs no name for a NAT.
+const OWN_NAME: &str = "localhost";
+
+pub(super) struct Line<'s> {
+    site: &'s SiteService,
+    other: ClusterId,
+    dial: Dial,
+    /// The address to try first.
+    next: usize,
+    session: Option<Session>,
+    /// The status with which the last call was refused, and the pause that it asked for.
+    pub(super) refused: Option<StatusCode>,
+    pub(super) retry_after: Duration,
+    /// Whether a try of the last call got no answer, although a later one may have passed.
+    pub(super) lost_an_answer: bool,
+}
+
+/// `HOST:PORT` of an address, as `may_call` lists it.
+fn host_and_port(address: &str) -> Option<&str> {
+    let rest = address.strip_prefix("https://").or_else(|| address.strip_prefix("http://"))?;
+    let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    (has_port && !rest.contains(['/', '?', '#'])).then_some(rest)
+}
+
+/// Checks the form of addresses, and removes a slash at their end.
+pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
+    if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
+        return Err(format!("give 1 to {ADDRESSES_MAX}"));
+    }
+    let check = |address: &String| {
+        let address = address.trim().trim_end_matches('/');
+        // Plain HTTP passes only where it needs no entry in `may_call`, which is on this machine.
+        let allowed =
+            host_and_port(address).map(|host| Vec::from_iter(address.starts_with("https").then(|| host.to_owned())));
+        let is_good =
+            address.len() <= ADDRESS_BYTES_MAX && allowed.is_some_and(|it| Endpoint::new(address, &it).is_ok());
+        is_good.then(|| address.to_owned()).ok_or_else(|| "write each as https://host.example:7480".to_owned())
+    };
+    addresses.iter().map(check).collect()
+}
+
+/// The first of these, as many as an invite holds.
+pub(super) fn usable(urls: impl Iterator<Item = String>) -> Vec<String> {
+    urls.filter(|url| checked(std::slice::from_ref(url)).is_ok()).take(ADDRESSES_MAX).collect()
+}
+
+fn refusal(status: StatusCode, answer: &[u8]) -> String {
+    if status == StatusCode::UNAUTHORIZED {
+        return "the other site does not know this link; run `ringfort site rm` here, or link again".to_owned();
+    }
+    let problem: Value = serde_json::from_slice(answer).unwrap_or_default();
+    let detail = problem.get("detail").and_then(Value::as_str).unwrap_or(status.as_str());
+    format!("the other site answers: {}", detail.chars().take(TEXT_CHARS_MAX).collect::<String>())
+}
+
+impl<'s> Line<'s> {
+    pub(super) fn new(site: &'s SiteService, other: ClusterId, dial: &Dial) -> Self {
+        Self {
+            site,
+            other,
+            dial: dial.clone(),
+            next: 0,
+            session: None,
+            refused: None,
+            retry_after: Duration::ZERO,
+            lost_an_answer: false,
+        }
+    }
+
+    /// Whether the last call may have failed for its size: it got no answer, or one that proxies give to large and slow calls.
+    pub(super) fn may_be_too_large(&self) -> bool {
+        self.refused.is_none_or(|status| matches!(status.as_u16(), 408 | 413 | 502 | 504))
+    }
+
+    /// As [`Self::call`], but all tries together have this time, and the first may use all of it.
+    pub(super) async fn call_within(&mut self, call: Call, deadline: Duration) -> Result<Reply, NodeError> {
+        let late = |_elapsed| Err(failed(format!("the other site did not answer in {} s", deadline.as_secs())));
+        timeout(deadline, self.try_each_address(call, deadline)).await.unwrap_or_else(late)
+    }
+
+    pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
+        self.try_each_address(call, PATIENCE).await
+    }
+
+    /// A forwarded port may take a connection although the machine behind it is dead.
+    async fn try_each_address(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
+        let is_new_call = matches!(call, Call::Survey(_));
+        let body = Bytes::from(self.site.frame(call).encode());
+        let (mut refused, mut unreached) = (None, None);
+        self.refused = None;
+        self.retry_after = Duration::ZERO;
+        self.lost_an_answer = false;
+        // One try more, because a connection that has rested may be closed without this side knowing.
+        for _ in 0..self.dial.addresses.len() + usize::from(self.session.is_some()) {
+            match self.post(body.clone(), patience).await {
+                Ok(None) => {}
+                Ok(Some(answer)) if answer.status.is_success() => {
+                    self.refused = None;
+                    self.retry_after = Duration::ZERO;
+                    return self.reply(&answer.body).map_err(failed);
+                }
+                Ok(Some(answer)) if is_new_call && answer.status == StatusCode::UNPROCESSABLE_ENTITY => {
+                    return Err(failed(
+                        "the other site cannot say what its buckets hold; update it to release 0.4.0 or newer",
+                    ));
+                }
+                Ok(Some(Answer { status, body, retry_after })) => {
+                    self.refused = Some(status);
+                    self.retry_after = retry_after.unwrap_or_default();
+                    refused = Some(refusal(status, &body));
+                    if status.is_client_error() {
+                        break;
+                    }
+                }
+                Err(error) => unreached = Some(format!("the other site is not reached: {error}")),
+            }
+        }
+        Err(failed(refused.or(unreached).unwrap_or_else(|| {
+let hosts: Vec<&str> = self.dial.addresses.iter().filter_map(|address| host_and_port(address)).collect();
+format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfort.toml on each machine, and run \
+                 `ringfort config reload`", self.site.cluster.who.name)
+})))
+    }
+
+    fn reply(&mut self, answer: &[u8]) -> Result<Reply, String> {
+        let session = self.session.take();
+        let frame = Frame::<Reply>::decode(answer)?;
+        if frame.cluster != self.other {
+            return Err(format!("cluster {} answers in place of site {}", frame.cluster, self.other));
+        }
+        self.session = session;
+        Ok(frame.body)
+    }
+
+    /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
+    async fn post(&mut self, body: Bytes, patience: Duration) -> Result<Option<Answer>, String> {
+        let mut session = if let Some(session) = self.session.take() {
+            session
+        } else {
+            let address = self.dial.addresses.get(self.next).cloned().unwrap_or_default();
+            self.next = (self.next + 1) % self.dial.addresses.len();
+            let endpoint = Endpoint::new(&format!("{address}{PATH}"), &self.site.settings.borrow().may_call);
+            let Ok(endpoint) = endpoint else { return Ok(None) };
+            Self::open(&self.dial, endpoint).await?
+        };
+        let answer = session.post(self.dial.secret.reveal(), body, MESSAGE_BYTES_MAX, patience).await;
+        let answer = answer.inspect_err(|_| self.lost_an_answer = true)?;
+        self.session = answer.status.is_success().then_some(session);
+        Ok(Some(answer))
+    }
+
+    async fn open(dial: &Dial, endpoint: Endpoint) -> Result<Session, String> {
+        let stream = match &dial.authority {
+            Some(authority) => endpoint.connect_to(OWN_NAME, vec![CertificateDer::from(authority.0.to_vec())]).await?,
+            None if endpoint.is_tls => {
+                let loaded = worker::block("reading certificate authorities", || Ok(roots::load(None))).await;
+                endpoint.connect(loaded.map_err(|error| error.to_string())??).await?
+            }
+            None => endpoint.connect(Vec::new()).await?,
+        };
+        Session::open(endpoint, stream).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::checked;
+
+    #[test]
+    fn an_address_is_https_with_a_port_or_on_this_machine() {
+        let check = |address: &str| checked(&[address.to_owned()]).ok().map(|all| all.concat());
+        assert_eq!(check("https://a.example:7480/").as_deref(), Some("https://a.example:7480"));
+        assert!(check("http://127.0.0.1:7480").is_some() && check("https://[2001:db8::1]:443").is_some());
+        for bad in ["http://a.example:7480", "https://a.example", "https://a.example:1/x", "https://u@a.example:1", ""]
+        {
+            assert_eq!(check(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Makes and removes the invite and the link.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+
+use super::line::{self, Line};
+use super::view::{InviteRequest, Invited, LinkRequest};
+use super::{SiteService, failed, invalid, unexpected};
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::time;
+use ringfort_kv::list::Range;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::kv::bucket::{Definition, Kind};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::log::sink::{self, SITE};
+use ringfort_proto::site::exchange::{Call, Reply, Stock};
+use ringfort_proto::site::first_link::{self, Contents, Obstacle};
+use ringfort_proto::site::invite::{self, Code};
+use ringfort_proto::site::{Dial, Invite, Link, Role, Site, SiteCommand, Terms};
+use ringfort_runtime::caller::{Caller, random_secret};
+use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::error::NodeError;
+
+const INVITE_MS: u64 = 3_600_000;
+/// Keys of one bucket that a site reads before a link, which takes a few seconds.
+const SURVEYED_KEYS_MAX: usize = 100_000;
+const DURATION_MS_MAX: u64 = 7 * 24 * 3_600_000;
+
+fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, NodeError> {
+    let ms = text.map_or(Ok(default_ms), time::parse_duration_ms).map_err(|why| invalid(field, why))?;
+    if (1000..=DURATION_MS_MAX).contains(&ms) { Ok(ms) } else { Err(invalid(field, "between 1s and 7d")) }
+}
+
+fn whole_range() -> Range {
+    Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward }
+}
+
+fn definitions(stock: &BTreeMap<String, Stock>) -> BTreeMap<String, Definition> {
+    stock.iter().map(|(name, stock)| (name.clone(), stock.definition.clone())).collect()
+}
+
+impl SiteService {
+    /// Makes the line for the other cluster. On a linked site it adds buckets, or replaces the addresses and the secret.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn invite(
+        &self,
+        caller: &Caller,
+        asked: InviteRequest,
+        authority: &Authority,
+    ) -> Result<Invited, NodeError> {
+        caller.check(Need::Data)?;
+        self.control.catch_up_if_possible().await;
+        let state = self.control.state();
+        let old = state.site_link().map(|link| &link.terms);
+        let behind_ms = old.map_or(sink::Definition::default().behind_ms, |old| old.behind_ms);
+        let terms = Terms {
+            buckets: asked.buckets.into_iter().chain(old.into_iter().flat_map(|old| old.buckets.clone())).collect(),
+            direction: asked.direction.or(old.map(|old| old.direction)).unwrap_or_default(),
+            behind_ms: duration("behind", asked.behind.as_deref(), behind_ms)?,
+        };
+        let expires_ms = self.cluster.time_ms() + duration("ttl", asked.ttl.as_deref(), INVITE_MS)?;
+        let mut addresses = asked.addresses;
+        if addresses.is_empty() {
+            addresses = line::usable(state.members.keys().filter_map(|node| state.member(*node)?.url.clone()));
+        }
+        let addresses = line::checked(&addresses).map_err(|why| invalid("addresses", why))?;
+        let is_own = self.settings.borrow().certificate.as_ref().is_some_and(|shown| shown.is_own());
+        let der = CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok().filter(|_| is_own);
+        let secret = codec::base64url(&random_secret()?);
+        let open = Invite { hash: invite::hash(&secret), expires_ms, terms: terms.clone() };
+        self.control.order(caller, Command::Site(SiteCommand::Invite(open))).await?;
+        let dial = Dial { addresses, authority: der.map(|der| Blob(der.to_vec().into())), secret: Secret::new(secret) };
+        let line = Code { cluster: self.cluster.who.cluster, dial }.line(&terms);
+        Ok(Invited { line, expires: time::rfc3339(expires_ms) })
+    }
+
+    /// Links this cluster to the one that made the invite. If it fails halfway, the same request finishes it.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn link(&self, caller: &Caller, asked: LinkRequest) -> Result<(), NodeError> {
+        caller.check(Need::Data)?;
+        let damaged = || invalid("invite", "it is cut off or changed; copy the whole line of `ringfort site invite`");
+        let Code { cluster: other, mut dial } = Code::parse(asked.invite.reveal()).ok_or_else(damaged)?;
+        let addresses = if asked.addresses.is_empty() { &dial.addresses } else { &asked.addresses };
+        dial.addresses = line::checked(addresses).map_err(|why| invalid("addresses", why))?;
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        state.check_other_site(other)?;
+        self.control.require_level(caller, Level::ONE).await?;
+        // Derived, so that a second try can get in after the first has used the invite up.
+        let key = state.birth.as_ref().ok_or(NodeError::Unknown)?.context_secret();
+        let half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
+        let secret = Secret::new(codec::base64url(&[half(b"site secret 1"), half(b"site secret 2")].concat()));
+        let lasting = Dial { secret, ..dial.clone() };
+        let (mut line, terms, theirs) =
+            self.fetch_offer(Line::new(self, other, &dial), Line::new(self, other, &lasting)).await?;
+        if terms.direction != asked.direction || terms.buckets != asked.buckets.into_iter().collect::<BTreeSet<_>>() {
+            return Err(invalid("invite", "it is for other buckets or another direction; copy its line unchanged"));
+        }
+        let mine = self.stock(&terms).await?;
+        self.require_level_for_maps(caller, &terms, &definitions(&theirs)).await?;
+        let (hash, since_ms) = (invite::hash(lasting.secret.reveal()), self.cluster.time_ms());
+        let command = Command::Site(SiteCommand::Link {
+            link: Box::new(Link { other, terms, role: Role::Calls(lasting), since_ms }),
+            theirs: definitions(&theirs),
+            invite: None,
+            is_new_there: theirs.values().all(|stock| !stock.is_linked),
+        });
+        // The other site changes only if this one can follow.
+        State::clone(&self.control.state()).apply(command.clone())?;
+        self.check_contents(&mut line, [&mine, &theirs], asked.merge).await?;
+        let is_new = state.site_link().is_none();
+        let mut accepted = line.call(Call::AcceptSurveyed { hash, theirs: definitions(&mine), is_new }).await;
+        // Release 0.3.0 knows only the older call.
+        if line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) {
+            accepted = line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await;
+        }
+        accepted?;
+        self.control.order(caller, command).await.map(drop)
+    }
+
+    pub(super) async fn require_level_for_maps(
+        &self,
+        caller: &Caller,
+        terms: &Terms,
+        theirs: &BTreeMap<String, Definition>,
+    ) -> Result<(), NodeError> {
+        if self.control.state().newly_linked_maps(terms, theirs).is_empty() {
+            return Ok(());
+        }
+        self.control.require_level(caller, Level::TWO).await
+    }
+
+    /// Refuses the first bucket that the link would spoil.
+    async fn check_contents(
+        &self,
+        line: &mut Line<'_>,
+        [mine, theirs]: [&BTreeMap<String, Stock>; 2],
+        merge: bool,
+    ) -> Result<(), NodeError> {
+        let is_linked = |name: &String| [mine, theirs].iter().all(|site| site.get(name).is_some_and(|it| it.is_linked));
+        for name in mine.keys().chain(theirs.keys()).filter(|name| !is_linked(name)).collect::<BTreeSet<_>>() {
+            let here = if mine.contains_key(name) { self.contents(name).await? } else { Contents::default() };
+            let matters = |stock: &Stock| stock.definition.kind == Kind::Map || !here.is_empty();
+            let there = if theirs.get(name).is_some_and(matters) {
+                let Reply::Contents(there) = line.call(Call::Survey(name.clone())).await? else {
+                    return Err(unexpected());
+                };
+                there
+            } else {
+                Contents::default()
+            };
+            if let Some(obstacle) =
+                first_link::obstacle(here, there).filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
+            {
+                return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn contents(&self, name: &str) -> Result<Contents, NodeError> {
+        let bucket = self.control.view().named(name)?.clone();
+        let kind = bucket.definition.kind;
+        let now_ms = time::wall_ms();
+        let mut contents = Contents::default();
+        let mut keys = 0;
+        let note = |_: &[u8], object: &Object| {
+            keys += 1;
+            contents.note(kind, object, now_ms) && keys < SURVEYED_KEYS_MAX
+        };
+        self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
+        if keys >= SURVEYED_KEYS_MAX {
+            contents.assume_more(kind);
+        }
+        Ok(contents)
+    }
+
+    /// The line that the other site admits, its terms as this site sees them, and its buckets.
+    async fn fetch_offer<'s>(
+        &self,
+        invited: Line<'s>,
+        linked: Line<'s>,
+    ) -> Result<(Line<'s>, Terms, BTreeMap<String, Stock>), NodeError> {
+        for mut line in [invited, linked] {
+            match line.call(Call::Offer).await {
+                Ok(Reply::Offer { terms, stock }) => return Ok((line, terms.reversed(), stock)),
+                Ok(_) => return Err(unexpected()),
+                Err(_) if line.refused == Some(StatusCode::UNAUTHORIZED) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(failed("the invite is used, replaced or expired; make another with `ringfort site invite`"))
+    }
+
+    /// Those buckets of a link that this site has.
+    pub(super) async fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
+        let (state, mut all) = (self.control.state(), BTreeMap::new());
+        for (name, bucket) in state.visible_buckets().filter(|(name, _)| terms.buckets.contains(*name)) {
+            self.control.view().check_open(name)?;
+            let mut has_values = false;
+            let note = |_: &[u8], _: &Object| {
+                has_values = true;
+                false
+            };
+            self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
+            let is_linked = state.site_link().is_some_and(|link| link.terms.buckets.contains(name));
+            all.insert(name.clone(), Stock { definition: bucket.definition.clone(), has_values, is_linked });
+        }
+        Ok(all)
+    }
+
+    /// Removes the link and an open invite from this site. The buckets stay.
+    ///
+    /// # Errors
+    /// A 409 while changes wait, unless `accept_loss`.
+    pub async fn remove(&self, caller: &Caller, accept_loss: bool) -> Result<(), NodeError> {
+        self.control.group.catch_up().await?;
+        // The command itself refuses where there is nothing to remove.
+        if *self.control.state().sections.site != Site::default() {
+            caller.check(Need::Data)?;
+        }
+        if !accept_loss && self.current_link().is_ok_and(|link| link.terms.direction.sends()) {
+            let sink = self.sinks.view(SITE, false).await?;
+            if sink.waiting > 0 || !sink.copying.is_empty() || !sink.silent.is_empty() {
+                let why = "the other site may not have all changes yet; wait until `ringfort site show` has none waiting, \
+                           or add `--accept-loss`";
+                return Err(Reason::Conflict.because(why).into());
+            }
+        }
+        self.control.order(caller, Command::Site(SiteCommand::Remove)).await.map(drop)
+    }
+
+    /// Sends all keys of the linked buckets again.
+    ///
+    /// # Errors
+    /// A 409 on a site that only receives.
+    pub async fn copy(&self, caller: &Caller) -> Result<(), NodeError> {
+        self.control.catch_up_if_possible().await;
+        if !self.current_link()?.terms.direction.sends() {
+            return Err(Reason::Conflict.because("this site only receives; run the copy on the other site").into());
+        }
+        let command = Command::Sink(sink::SinkCommand::Copy { name: SITE.to_owned() });
+        self.control
+            .order_in_words(caller, "copies the linked buckets to the second site".to_owned(), command)
+            .await
+            .map(drop)
+    }
+}

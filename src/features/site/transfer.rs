@@ -1,0 +1,265 @@
+//! Reads the objects that go to the other site, and merges those that come from it. A key that fails holds up no other.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use ringfort_proto::kv::map;
+use ringfort_proto::log::change::{Cause, Change};
+
+use super::{SiteService, invalid};
+use ringfort_base::id::PartitionId;
+use ringfort_base::time;
+use ringfort_kv::coordinator::absorb::Foreign;
+use ringfort_proto::control::{Bucket, Refused};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::log::pace::Pace;
+use ringfort_proto::log::sink::SITE;
+use ringfort_proto::site::Terms;
+use ringfort_proto::site::exchange::{self, Floors, KEYS_MAX, Parcel, Wanted};
+use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::error::NodeError;
+
+/// Keys that are read or logged at a time.
+const AT_ONCE: usize = 32;
+/// How often an empty log is asked.
+const POLL: Duration = Duration::from_millis(200);
+/// How long [`SiteService::next_batch`] waits for a change.
+const WAIT: Duration = Duration::from_secs(3);
+/// [`SiteService::pack`] begins no further read after this time, so that its caller does not give up.
+const PACK_WITHIN: Duration = Duration::from_secs(5);
+
+/// Leased entries of the log.
+pub(super) struct Batch {
+    pub(super) name: String,
+    pub(super) entries: usize,
+    pub(super) keys: Vec<Wanted>,
+}
+
+/// Keys that cannot cross now, with the first cause.
+#[derive(Default)]
+pub(super) struct Stuck {
+    pub(super) keys: Vec<Wanted>,
+    pub(super) error: Option<NodeError>,
+}
+
+impl Stuck {
+    pub(super) fn add(&mut self, keys: impl IntoIterator<Item = Wanted>, error: NodeError) {
+        self.keys.extend(keys);
+        self.error.get_or_insert(error);
+    }
+
+    pub(super) fn join(&mut self, other: Self) {
+        other.error.into_iter().for_each(|error| self.add([], error));
+        self.keys.extend(other.keys);
+    }
+}
+
+pub(super) struct Packed {
+    pub(super) parcel: Parcel,
+    /// The keys that did not fit.
+    pub(super) rest: Vec<Wanted>,
+    pub(super) stuck: Stuck,
+}
+
+#[derive(Default)]
+pub(super) struct Unpacked {
+    pub(super) merged: usize,
+    /// The keys that must be read again.
+    pub(super) again: Vec<Wanted>,
+    pub(super) stuck: Stuck,
+}
+
+impl Unpacked {
+    /// The keys that the sender must send again. It hears the cause when only stuck keys are left.
+    pub(super) fn for_the_sender(self) -> Result<Vec<Wanted>, NodeError> {
+        match self.stuck.error {
+            Some(error) if self.merged == 0 && self.again.is_empty() => Err(error),
+            Some(_) | None => Ok([self.again, self.stuck.keys].concat()),
+        }
+    }
+}
+
+/// The bucket of a key that the link covers, and the key's place.
+fn locate<'v>(view: &'v View, terms: &Terms, wanted: &Wanted) -> Result<(&'v Bucket, IndexKey), NodeError> {
+    if !terms.buckets.contains(&wanted.bucket) {
+        return Err(NodeError::Forbidden("a bucket is linked on one site only; link again".to_owned()));
+    }
+    let bucket = view.named(&wanted.bucket)?;
+    Ok((bucket, IndexKey::new(bucket.id, &Key::new(wanted.key.0.to_vec())?)))
+}
+
+impl SiteService {
+    pub(super) fn floors(&self) -> Floors {
+        let layout = self.control.state().layout.version;
+        Floors { layout, by_partition: PartitionId::all().map(|partition| self.store.floor(partition)).collect() }
+    }
+
+    /// The next batch with its keys. It waits a moment for one.
+    pub(super) async fn next_batch(&self, lease: Duration, pace: Pace) -> Result<Option<Batch>, NodeError> {
+        let began = time::mono();
+        loop {
+            let taken = self.sinks.take(SITE, pace.entries_max(), pace.bytes_max(), lease).await?;
+            if let Some(name) = taken.batch {
+                let entries = taken.changes.len();
+                let keys = Wanted::of(taken.changes.into_iter().map(|(_, bucket, change)| (bucket, change)));
+                return Ok(Some(Batch { name, entries, keys }));
+            }
+            if began.elapsed() >= WAIT || self.stopping.has_begun() {
+                return Ok(None);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    pub(super) async fn confirm(&self, batch: &str) -> Result<(), NodeError> {
+        match self.sinks.done(SITE, batch, Vec::new()).await {
+            // A machine has forgotten the batch, and its changes come again.
+            Err(NodeError::Control(Refused::Rejected { .. })) => Ok(()),
+            done => done,
+        }
+    }
+
+    /// Keeps the changes of these keys waiting when their batch is confirmed.
+    pub(super) async fn withhold(&self, batch: &str, keys: &[Wanted]) -> Result<(), NodeError> {
+        let keys: Vec<_> = keys.iter().map(|wanted| (wanted.bucket.as_str(), &wanted.key)).collect();
+        if keys.is_empty() { Ok(()) } else { self.sinks.withhold(SITE, batch, &keys).await }
+    }
+
+    async fn read_wanted(
+        &self,
+        view: &View,
+        terms: &Terms,
+        wanted: Wanted,
+    ) -> (Wanted, Result<Option<Arc<Object>>, NodeError>) {
+        let read = match locate(view, terms, &wanted) {
+            Ok((bucket, place)) => self.keys.read_acknowledged(bucket, &place, &wanted.dots).await,
+            Err(error) => Err(error),
+        };
+        (wanted, read)
+    }
+
+    /// The current objects of as many keys as fit a parcel.
+    pub(super) async fn pack(&self, terms: &Terms, mut wanted: Vec<Wanted>, pace: Pace) -> Packed {
+        let view = self.control.view();
+        let began = time::mono();
+        let mut reads = stream::iter(wanted.clone()).map(|one| self.read_wanted(&view, terms, one)).buffered(AT_ONCE);
+        let mut objects = Vec::new();
+        let mut stuck = Stuck::default();
+        let mut count = 0;
+        let mut bytes = 0;
+        while bytes < pace.bytes_max()
+            && count < KEYS_MAX
+            && began.elapsed() < PACK_WITHIN
+            && let Some((one, read)) = reads.next().await
+        {
+            count += 1;
+            match read {
+                Ok(Some(object)) => {
+                    bytes += one.key.0.len() + object.bytes_about();
+                    objects.push((one, Arc::unwrap_or_clone(object)));
+                }
+                Ok(None) => {}
+                Err(error) => stuck.add([one], error),
+            }
+        }
+        self.sent.fetch_add(objects.len() as u64, Ordering::Relaxed);
+        Packed { parcel: Parcel { objects, steady_ms: now_ms() }, rest: wanted.split_off(count), stuck }
+    }
+
+    /// Merges a parcel that was read after this site had `floors`.
+    pub(super) async fn unpack(&self, terms: &Terms, floors: &Floors, parcel: Parcel) -> Unpacked {
+        let view = &*self.control.view();
+        let mut unpacked = Unpacked::default();
+        let mut admitted = Vec::new();
+        for (wanted, mut object) in parcel.objects {
+            object.rebase(parcel.steady_ms, now_ms());
+            match self.admit(view, terms, floors, &wanted, object) {
+                Ok(Some(foreign)) => admitted.push((wanted, foreign)),
+                Ok(None) => unpacked.again.push(wanted),
+                Err(error) => unpacked.stuck.add([wanted], error),
+            }
+        }
+        // The log comes first. After a crash behind the merge, the next try would find nothing new to log.
+        let logged = self.log_all(view, admitted, |object| map::top(object).is_none(), &mut unpacked.stuck).await;
+        let (keys, all): (Vec<_>, Vec<_>) = logged.into_iter().unzip();
+        let outcomes = self.keys.absorb(view, &all).await;
+        let mut held = Vec::new();
+        for ((wanted, foreign), outcome) in keys.into_iter().zip(all).zip(outcomes) {
+            match outcome {
+                Ok(true) => held.push((wanted, foreign)),
+                Ok(false) => unpacked.again.push(wanted),
+                Err(error) => unpacked.stuck.add([wanted], error),
+            }
+        }
+        // But a sink reads a record when it delivers, so that must be merged first. Each try logs it.
+        unpacked.merged =
+            self.log_all(view, held, |object| map::top(object).is_some(), &mut unpacked.stuck).await.len();
+        self.received.fetch_add(unpacked.merged as u64, Ordering::Relaxed);
+        unpacked
+    }
+
+    /// None if the object was read before a purge or a new layout here.
+    fn admit(
+        &self,
+        view: &View,
+        terms: &Terms,
+        floors: &Floors,
+        wanted: &Wanted,
+        object: Object,
+    ) -> Result<Option<Foreign>, NodeError> {
+        let (bucket, place) = locate(view, terms, wanted)?;
+        if !exchange::is_sound(&object, bucket.definition.kind) {
+            return Err(invalid("parcel", "an object is malformed"));
+        }
+        if object.live(0).next().is_some() {
+            self.disk.check_space()?;
+        }
+        let partition = place.partition();
+        let floor = floors.of(partition, view.assignment(partition).epoch);
+        Ok(floor.filter(|floor| *floor >= self.store.floor(partition)).map(|floor| Foreign { place, object, floor }))
+    }
+
+    /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has failed.
+    async fn log_all(
+        &self,
+        view: &View,
+        all: Vec<(Wanted, Foreign)>,
+        is_due: fn(&Object) -> bool,
+        stuck: &mut Stuck,
+    ) -> Vec<(Wanted, Foreign)> {
+        let log = |(wanted, foreign): (Wanted, Foreign)| async move {
+            let logged =
+                if is_due(&foreign.object) { self.log_for_sinks(view, &wanted, &foreign).await } else { Ok(()) };
+            (wanted, foreign, logged)
+        };
+        let mut logs = stream::iter(all).map(log).buffer_unordered(AT_ONCE);
+        let mut passed = Vec::new();
+        while let Some((wanted, foreign, logged)) = logs.next().await {
+            match logged {
+                Ok(()) => passed.push((wanted, foreign)),
+                Err(error) => stuck.add([wanted], error),
+            }
+        }
+        passed
+    }
+
+    async fn log_for_sinks(&self, view: &View, wanted: &Wanted, foreign: &Foreign) -> Result<(), NodeError> {
+        let mut sinks = view.state.sections.sinks.by_name.iter();
+        if !sinks.any(|(name, sink)| name != SITE && sink.feeds.contains_key(&wanted.bucket)) {
+            return Ok(());
+        }
+        let bucket = view.named(&wanted.bucket)?;
+        if let Some(top) = map::top(&foreign.object) {
+            let change = Change::of_record(wanted.key.clone(), top, Cause::Site, time::wall_ms());
+            return self.keys.log_entry(view, bucket.id, change).await;
+        }
+        let held = self.keys.read_acknowledged(bucket, &foreign.place, &[]).await?.unwrap_or_default();
+        for change in exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, time::wall_ms()) {
+            self.keys.log_entry(view, bucket.id, change).await?;
+        }
+        Ok(())
+    }
+}

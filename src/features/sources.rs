@@ -1,0 +1,105 @@
+//! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The task service calls
+//! `run` for each try, which `fetch`es the file and lets `mirror` remove what vanished.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use tokio::sync::watch;
+
+use crate::import::Imports;
+use crate::import::text::Encoding;
+use crate::tasks::TaskAction;
+use ringfort_base::codec;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::sources::definition::{Document, invalid};
+use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_proto::tasks::state::Change;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
+
+mod fetch;
+mod health;
+mod mirror;
+mod run;
+pub mod view;
+
+/// Defines and runs sources.
+pub struct Sources {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    imports: Imports,
+    settings: watch::Receiver<Arc<Settings>>,
+    /// Tries that this node has ended since its start, and the rows that they wrote or removed.
+    tries: AtomicU64,
+    rows_written: AtomicU64,
+}
+
+/// Whether a caller may define sources. A source writes values and its errors quote them, so `operate` is not enough.
+#[must_use]
+pub fn may_define(caller: &Caller) -> bool {
+    caller.may(Need::Operate) && caller.may(Need::Data)
+}
+
+impl Sources {
+    pub fn new(runtime: &Runtime, imports: Imports) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            imports,
+            settings: runtime.configuration.watch(),
+            tries: Default::default(),
+            rows_written: Default::default(),
+        }
+    }
+
+    /// Makes or replaces a source. Returns whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(&self, caller: &Caller, name: &str, document: Document) -> Result<bool, NodeError> {
+        let (definition, task) = (document.parse()?, document.task(name)?);
+        caller.check(Need::Data)?;
+        if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::named(name).is_none()) {
+            return Err(invalid("encoding", format!("`{unknown}` is no encoding such as utf-8 or windows-1252")).into());
+        }
+        // Only some machines may reach the file, and the other fields can be changed on any.
+        if !self.control.state().source(name).is_ok_and(|(known, _)| known.definition.from == definition.from) {
+            let settings = Arc::clone(&self.settings.borrow());
+            fetch::check_allowed(&definition, &settings).map_err(|reason| invalid("from", reason))?;
+        }
+        let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
+        let command = SourceCommand::Put { name: name.to_owned(), put: Box::new(put) };
+        Ok(self.control.order(caller, Command::Source(command)).await? == Applied::Made)
+    }
+
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
+        self.state_with(name).await?;
+        let (owned, at_ms) = (name.to_owned(), self.cluster.time_ms());
+        let (verb, command) = match action {
+            TaskAction::Run => ("runs", Command::Source(SourceCommand::Run { name: owned, at_ms })),
+            TaskAction::Pause => ("pauses", Command::Task(Change::Pause.of(name))),
+            TaskAction::Resume => ("resumes", Command::Task(Change::Resume { at_ms }.of(name))),
+            TaskAction::Remove => ("removes", Command::Source(SourceCommand::Remove { name: owned })),
+        };
+        self.control.order_in_words(caller, format!("{verb} source `{name}`"), command).await.map(drop)
+    }
+
+    /// Lets a mirror follow the file with this SHA-256, and starts a run.
+    ///
+    /// # Errors
+    /// A 409 unless the mirror holds that very file back.
+    pub async fn approve(&self, caller: &Caller, name: &str, sha256: &str) -> Result<(), NodeError> {
+        caller.check(Need::Data)?;
+        self.state_with(name).await?;
+        let hash = codec::from_hex(sha256).ok_or_else(|| invalid("sha256", "must have 64 hexadecimal digits"))?;
+        let command = SourceCommand::Approve { name: name.to_owned(), hash, at_ms: self.cluster.time_ms() };
+        self.control.order(caller, Command::Source(command)).await.map(drop)
+    }
+}

@@ -1,0 +1,272 @@
+//! Copies a source's file whole, from a server or from `import_dir`, into a file without a name.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode, header};
+use rustix::fs::OFlags;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use url::Url;
+
+use crate::import::text::Encoding;
+use crate::sources::run::Failure;
+use ringfort_base::checksum::Running;
+use ringfort_base::{compressed, release};
+use ringfort_net::call::{self, Endpoint, Response};
+use ringfort_net::roots;
+use ringfort_proto::sources::definition::{Definition, Mode};
+use ringfort_proto::sources::guard::Trouble;
+use ringfort_proto::sources::state::{FileHash, Source};
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::settings::Settings;
+use ringfort_runtime::worker;
+
+const FILE_BYTES_MAX: u64 = 1 << 30;
+/// How long a server may send nothing.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough of a file's beginning to tell its format, also through gzip.
+const HEAD_BYTES: usize = 64 * 1024;
+const PIECE_BYTES: u64 = 256 * 1024;
+const REDIRECTS_MAX: usize = 5;
+const PIECES_AHEAD: usize = 4;
+/// A longer ETag is not kept; the hash then tells an unchanged file.
+const ETAG_BYTES_MAX: usize = 256;
+
+type PieceSender = mpsc::Sender<io::Result<Bytes>>;
+
+/// What a file showed while it passed.
+#[derive(Default)]
+pub(super) struct Facts {
+    pub(super) head: Vec<u8>,
+    pub(super) etag: Option<String>,
+    /// The `charset` of the server's `Content-Type`.
+    pub(super) charset: Option<Encoding>,
+    /// The last byte that is not the zero half of a UTF-16 character.
+    last: u8,
+    bytes: u64,
+    sum: Running,
+}
+
+impl Facts {
+    fn add(&mut self, piece: &[u8]) -> Result<(), Failure> {
+        self.head.extend(piece.iter().take(HEAD_BYTES - self.head.len()));
+        self.last = piece.iter().copied().rfind(|byte| *byte != 0).unwrap_or(self.last);
+        self.sum.add(piece);
+        self.bytes += piece.len() as u64;
+        check_size(self.bytes)
+    }
+
+    pub(super) fn hash(&self) -> FileHash {
+        self.sum.sum()
+    }
+
+    /// None for gzip and workbooks, whose readers notice a missing end themselves.
+    pub(super) fn ends_in_newline(&self) -> Option<bool> {
+        compressed::advice(&self.head).is_none().then_some(matches!(self.last, b'\n' | b'\r'))
+    }
+}
+
+fn check_size(bytes: u64) -> Result<(), Failure> {
+    if bytes > FILE_BYTES_MAX { Err(Failure::new(Trouble::TooLarge, "compress it with gzip")) } else { Ok(()) }
+}
+
+fn unreachable(reason: impl ToString) -> Failure {
+    Failure::new(Trouble::Unreachable, reason)
+}
+
+/// Whether this machine's configuration lets a source read from there.
+pub(super) fn check_allowed(definition: &Definition, settings: &Settings) -> Result<(), String> {
+    match definition.origin() {
+        Some(_) => Endpoint::new(&definition.from, &settings.may_call).map(drop),
+        None => locate(&definition.from, settings).map(drop),
+    }
+}
+
+/// `import_dir`, and the file's path in it. Links are not resolved yet.
+fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
+    let dir = settings.import_dir.as_ref().ok_or("a source reads files only where ringfort.toml sets `import_dir`")?;
+    let dir = std::path::absolute(dir).map_err(|error| format!("`import_dir`: {error}"))?;
+    let path = dir.join(from);
+    if path.starts_with(&dir) { Ok((dir, path)) } else { Err(outside(&dir)) }
+}
+
+fn outside(dir: &Path) -> String {
+    format!("the file is not below `import_dir`, which is {}", dir.display())
+}
+
+/// None where the server says that the file still has this ETag.
+pub(super) async fn fetch(
+    source: &Source,
+    etag: Option<&str>,
+    settings: &Settings,
+    disk: &DataDisk,
+) -> Result<Option<(File, Facts)>, Failure> {
+    let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+    let read = async move {
+        if source.definition.origin().is_some() {
+            return download(source, etag, settings, to).await;
+        }
+        let (dir, path) = locate(&source.definition.from, settings).map_err(unreachable)?;
+        worker::block("reading the file of a source", move || Ok(copy(&dir, &path, &to))).await?.map(Some)
+    };
+    let (facts, file) = tokio::join!(read, disk.take_in(pieces));
+    let file = file?;
+    Ok(facts?.map(|facts| (file, facts)))
+}
+
+/// The server's answer, after its redirects. The secret goes only to the source's own scheme, host and port.
+async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Result<Response, Failure> {
+    let mut url = source.definition.from.clone();
+    let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
+    let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
+    for _ in 0..=REDIRECTS_MAX {
+        let response = get(&endpoint, etag, secret).await?;
+        if !matches!(response.status.as_u16(), 301..=303 | 307 | 308) {
+            return Ok(response);
+        }
+        // The message quotes only the host of `Location`, because its path or query may be a secret.
+        let refused =
+            |why: &str| Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.status));
+        url = location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
+        let next = endpoint.redirected(&url, &settings.may_call).map_err(|why| refused(&why))?;
+        secret = secret.filter(|_| next.has_origin_of(&endpoint));
+        endpoint = next;
+    }
+    Err(Failure::new(Trouble::Denied, format!("the server redirects more than {REDIRECTS_MAX} times")))
+}
+
+fn location(from: &str, response: &Response) -> Option<String> {
+    let location = std::str::from_utf8(response.headers.get(header::LOCATION)?.as_bytes()).ok()?;
+    let mut url = Url::parse(from).ok()?.join(location).ok()?;
+    url.set_fragment(None);
+    Some(url.into())
+}
+
+fn charset(content_type: &str) -> Option<Encoding> {
+    let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
+    let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
+    Encoding::named(name.trim().trim_matches('"'))
+}
+
+async fn get(endpoint: &Endpoint, etag: Option<&str>, secret: Option<&str>) -> Result<Response, Failure> {
+    let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
+    let authorities = if endpoint.is_tls { load().await?.map_err(unreachable)? } else { Vec::new() };
+    let stream = endpoint.connect(authorities).await.map_err(unreachable)?;
+    let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
+    headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
+    if let Some(secret) = secret {
+        headers
+            .push(("authorization", if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") }));
+    }
+    let response = timeout(STALL_TIMEOUT, endpoint.request(stream, Method::GET, &headers, Bytes::new())).await;
+    response.map_err(|_late| unreachable(stalled()))?.map_err(unreachable)
+}
+
+fn stalled() -> String {
+    format!("the server sent nothing for {} s", STALL_TIMEOUT.as_secs())
+}
+
+/// Does not quote the body, which may repeat the secret.
+fn refusal(status: StatusCode) -> Failure {
+    let says = format!("the server answers {status}");
+    match status.as_u16() {
+        404 | 408 | 429 | 500.. => unreachable(says),
+        401 | 403 => Failure::new(Trouble::Denied, format!("{says}; check the source's secret")),
+        _ => Failure::new(Trouble::Denied, says),
+    }
+}
+
+async fn download(
+    source: &Source,
+    etag: Option<&str>,
+    settings: &Settings,
+    to: PieceSender,
+) -> Result<Option<Facts>, Failure> {
+    let mut response = request(source, etag, settings).await?;
+    match response.status {
+        StatusCode::OK => {}
+        StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
+        status => {
+            let retry_after = call::retry_after(&response.headers).unwrap_or_default();
+            return Err(Failure { retry_after, ..refusal(status) });
+        }
+    }
+    if source.definition.mode == Mode::Mirror && !response.has_end() {
+        return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));
+    }
+    let text = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
+    check_size(text(header::CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0))?;
+    let etag = text(header::ETAG).filter(|etag| etag.len() <= ETAG_BYTES_MAX).map(str::to_owned);
+    let mut facts = Facts { etag, charset: text(header::CONTENT_TYPE).and_then(charset), ..Facts::default() };
+    loop {
+        let piece = timeout(STALL_TIMEOUT, response.piece()).await.unwrap_or_else(|_late| Err(stalled()));
+        let cut = |reason| Failure::new(Trouble::CutOff, format!("after {} bytes: {reason}", facts.bytes));
+        let Some(piece) = piece.map_err(cut)? else { return Ok(Some(facts)) };
+        facts.add(&piece)?;
+        to.send(Ok(piece)).await.map_err(|_full| not_kept())?;
+    }
+}
+
+fn not_kept() -> Failure {
+    Failure::new(Trouble::NotReady, "the file cannot be kept")
+}
+
+/// Blocks.
+fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
+    let failed = |error: io::Error| unreachable(format!("{}: {error}", path.display()));
+    let real = path.canonicalize().map_err(failed)?;
+    if !real.starts_with(dir.canonicalize().map_err(failed)?) {
+        return Err(Failure::new(Trouble::Unreadable, outside(dir)));
+    }
+    // Opening a named pipe would wait for a writer.
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let file = File::options().read(true).custom_flags(flags).open(real).map_err(failed)?;
+    let before = file.metadata().map_err(failed)?;
+    if !before.is_file() {
+        return Err(Failure::new(Trouble::Unreadable, format!("{} is not a regular file", path.display())));
+    }
+    check_size(before.len())?;
+    let mut facts = Facts::default();
+    loop {
+        let mut piece = Vec::new();
+        if (&file).take(PIECE_BYTES).read_to_end(&mut piece).map_err(failed)? == 0 {
+            break;
+        }
+        facts.add(&piece)?;
+        to.blocking_send(Ok(piece.into())).map_err(|_full| not_kept())?;
+    }
+    let after = file.metadata().map_err(failed)?;
+    if [facts.bytes, after.len()] != [before.len(); 2] || after.modified().ok() != before.modified().ok() {
+        return Err(unreachable("the file changed while it was read; write it under another name, then rename it"));
+    }
+    Ok(facts)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_grows_while_it_is_copied_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("rows.csv");
+        std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
+        let (to, mut pieces) = mpsc::channel(1);
+        let copied = std::thread::scope(|scope| {
+            let (dir, path) = (dir.path(), &path);
+            let copying = scope.spawn(move || copy(dir, path, &to));
+            assert!(pieces.blocking_recv().is_some());
+            File::options().append(true).open(path).unwrap().write_all(b"more").unwrap();
+            while pieces.blocking_recv().is_some() {}
+            copying.join().unwrap()
+        });
+        assert!(copied.err().unwrap().detail.contains("changed while it was read"));
+    }
+}

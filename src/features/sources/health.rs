@@ -1,0 +1,77 @@
+//! What sources tell the diagnostics: their alarm, their metrics and their part of a bundle. None of it quotes a file.
+
+use std::sync::atomic::Ordering;
+
+use serde_json::{Value, json};
+
+use crate::sources::Sources;
+use crate::sources::view::{SourceRunView, SourceView};
+use ringfort_proto::control::State;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::sources::guard::Trouble;
+use ringfort_proto::sources::state::{RUNS_KEPT, Source};
+use ringfort_proto::tasks::state::Task;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// Sources that the alarm names.
+const NAMED_MAX: usize = 5;
+
+pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<Trouble> {
+    source.failure(task, state.members.keys().filter(|node| state.member(**node).is_some()).count())
+}
+
+/// A pause tells that the operator knows.
+fn failing(state: &State) -> impl Iterator<Item = (&String, Trouble)> {
+    let active = state.sources().filter(|(.., task)| !task.paused);
+    active.filter_map(|(name, source, task)| Some((name, failure(state, source, task)?)))
+}
+
+impl Sources {
+    fn finding(&self) -> Option<Finding> {
+        let state = self.control.state();
+        let all: Vec<_> = failing(&state).collect();
+        let (first, _) = all.first()?;
+        let named = all
+            .iter()
+            .take(NAMED_MAX)
+            .map(|(name, trouble)| format!("The source `{name}` failed: {}.", trouble.text()));
+        let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+        let to_do = format!(
+            "See why with `ringfort source show {first}`. Correct the file or the source; or, if a mirror holds back a \
+             correct file, run `ringfort source approve {first}`."
+        );
+        Some(Finding::new(Code::SourceFailed, Subject::Cluster, named.chain(more).collect::<Vec<_>>().join(" "), to_do))
+    }
+}
+
+impl Subsystem for Sources {
+    fn gauges(&self) -> Vec<Gauge> {
+        let (state, gauge) = (self.control.state(), |name, help, value| Gauge { name, help, value });
+        let [tries, rows] = [&self.tries, &self.rows_written].map(|count| count.load(Ordering::Relaxed));
+        vec![
+            gauge("ringfort_sources", "Sources of the cluster.", state.sections.sources.len() as u64),
+            gauge("ringfort_sources_failing", "Sources that need an operator.", failing(&state).count() as u64),
+            gauge("ringfort_source_tries_total", "Tries of sources that this machine ran.", tries),
+            gauge("ringfort_source_rows_written_total", "Rows that those tries added, changed or removed.", rows),
+        ]
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        self.finding().into_iter().collect()
+    }
+
+    /// Without the places that the files come from.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("sources", async {
+            let run = |it: SourceRunView| json!({ "at": it.tick, "by": it.by, "verdict": it.outcome, "what": it.counts.to_string(), "failure": it.failure });
+            let source = |it: SourceView| {
+                let runs: Vec<Value> = it.runs.into_iter().map(run).collect();
+                let (kind, schedule) = (it.definition.mode, it.schedule);
+                json!({ "name": it.name, "kind": kind, "schedule": schedule, "state": it.state, "failure": it.failure, "runs": runs })
+            };
+            json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })
+        }))
+    }
+}

@@ -1,0 +1,84 @@
+//! Finds and removes the keys of a bucket that its file lacks. Both walk the bucket by quorum, and neither keeps more than
+//! a page of keys in memory.
+
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+
+use crate::import::rows::Entry;
+use crate::import::storing::{Progress, Storing};
+use crate::import::{FileKeys, ImportReport, Imports};
+use crate::tasks::lease::LeaseWatch;
+use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_kv::list::Range;
+use ringfort_kv::list::walk::{Ready, Walk};
+use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// Walks the keys that a file lacks.
+pub(super) struct Vanished<'f> {
+    walk: Walk,
+    file: &'f FileKeys,
+    /// All live keys that the walk has passed.
+    pub(super) keys: u64,
+}
+
+impl<'f> Vanished<'f> {
+    pub(super) async fn new(imports: &Imports, bucket: &Bucket, file: &'f FileKeys) -> Result<Self, NodeError> {
+        let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+        let turn = Arc::new(imports.permits.list_turn().await?);
+        Ok(Self { walk: Walk::new(&imports.keys, bucket.id, range, Depth::Brief, LIST_PAGE_MAX, turn), file, keys: 0 })
+    }
+
+    /// None after the last one.
+    pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, NodeError> {
+        let (mut page, wall_ms) = (Vec::new(), time::wall_ms());
+        while page.len() < LIST_PAGE_MAX {
+            match self.walk.ready() {
+                Ready::Entry(entry) if entry.live(wall_ms).is_none() => {}
+                Ready::Entry(entry) => {
+                    self.keys += 1;
+                    if !self.file.contains(entry.key()) {
+                        page.push(Key::new(entry.key().to_vec())?);
+                    }
+                }
+                Ready::Wanting => self.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                Ready::End => break,
+            }
+        }
+        Ok(Some(page).filter(|page| !page.is_empty()))
+    }
+}
+
+/// Returns how many keys it removed, when that is on disk.
+pub(super) async fn remove(
+    imports: &Imports,
+    bucket: &Bucket,
+    keys: Vec<Key>,
+    lease: LeaseWatch,
+) -> Result<u64, NodeError> {
+    let (to, mut told) = mpsc::channel(1);
+    let (progress, report) = (Progress::new(to, keys.len() as u64), ImportReport::default());
+    let mut storing =
+        Storing::new(imports.keys.clone(), bucket.clone(), ExistingRow::Replace, report, progress).under(Some(lease));
+    let removed = worker::block("removing vanished rows", move || {
+        for key in keys {
+            storing.entry(0, Entry { key, values: vec![Action::Delete] }, &String::new)?;
+        }
+        storing.finish()
+    });
+    let listen = async { while told.recv().await.is_some() {} };
+    match tokio::join!(removed, listen).0 {
+        Ok(report) => Ok(report.stored),
+        // A removed key has no line in the file.
+        Err(NodeError::Interrupted { source, .. }) => Err(*source),
+        Err(error) => Err(error),
+    }
+}

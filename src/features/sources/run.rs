@@ -1,0 +1,241 @@
+//! One try of a source: fetch the file, compare it with the bucket, store its rows, remove what vanished, and report.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::import::rows::{Format, Shape};
+use crate::import::text::{Encoding, is_web_page};
+use crate::import::{FileKeys, ImportOptions, RowError, Surveyed};
+use crate::sources::fetch::Facts;
+use crate::sources::mirror::Vanished;
+use crate::sources::{Sources, fetch, mirror};
+use crate::tasks::lease::LeaseWatch;
+use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
+use ringfort_base::{compressed, time};
+use ringfort_control::consensus::Consensus as _;
+use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
+use ringfort_proto::sources::guard::{Comparison, Trouble};
+use ringfort_proto::sources::state::{Counts, Imported, Memory, Report, Run, Source, SourceCommand};
+use ringfort_proto::tasks::ledger::{End, Outcome};
+use ringfort_proto::tasks::scheduler::Lease;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+/// The control state keeps one with each run.
+const DETAIL_BYTES_MAX: usize = 500;
+
+pub(super) struct Failure {
+    pub(super) trouble: Trouble,
+    /// May quote the file.
+    pub(super) detail: String,
+    /// How long the server wants no further request.
+    pub(super) retry_after: Duration,
+}
+
+impl Failure {
+    pub(super) fn new(trouble: Trouble, detail: impl ToString) -> Self {
+        Self { trouble, detail: detail.to_string(), retry_after: Duration::ZERO }
+    }
+
+    fn interrupted(error: NodeError) -> Self {
+        Self::new(Trouble::Interrupted, error)
+    }
+}
+
+/// For errors before the first write.
+impl From<NodeError> for Failure {
+    fn from(error: NodeError) -> Self {
+        Self::new(
+            if matches!(error, NodeError::Unsuitable(_)) { Trouble::Unreadable } else { Trouble::NotReady },
+            error,
+        )
+    }
+}
+
+/// A try, with what it will report.
+struct Attempt<'a> {
+    sources: &'a Sources,
+    name: &'a str,
+    source: &'a Source,
+    lease: Lease,
+    watch: LeaseWatch,
+    run: Run,
+    memory: Memory,
+}
+
+impl Sources {
+    /// Runs a try and reports its end. None where the source is gone.
+    pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
+        let (began, state) = (time::mono(), self.control.state());
+        let (source, task) = state.source(name).ok()?;
+        // Rows with a TTL may have expired, and a run by hand is meant to mend the bucket.
+        let may_skip =
+            |bucket: &&Bucket| bucket.definition.ttl_ms.is_none() && task.run.as_ref().is_some_and(|run| !run.by_hand);
+        let bucket = state.buckets.get(&source.definition.bucket).filter(may_skip);
+        let known = bucket.and_then(|bucket| source.imported(lease.fence, bucket.id));
+        let run = Run { tick_ms: lease.tick_ms, by: self.cluster.who.name.clone(), ..Run::default() };
+        let memory = Memory { imported: None, held: None, ..source.memory.clone() };
+        let mut attempt = Attempt { sources: self, name, source, lease, watch, run, memory };
+        let ended = attempt.import(known).await;
+        let Attempt { mut run, memory, .. } = attempt;
+        let mut wait = Duration::ZERO;
+        if let Err(Failure { trouble, detail, retry_after }) = ended {
+            (run.trouble, run.detail) = (Some(trouble), detail);
+            wait = retry_after;
+        }
+        // The try stays open meanwhile, so no machine begins another. A longer wait also ends the run.
+        tokio::time::sleep(wait.min(TASK_RETRY_AFTER_MAX)).await;
+        run.detail.truncate(run.detail.floor_char_boundary(DETAIL_BYTES_MAX));
+        run.took_ms = time::millis(began.elapsed());
+        self.tries.fetch_add(1, Ordering::Relaxed);
+        self.rows_written.fetch_add(run.counts.added + run.counts.changed + run.counts.removed, Ordering::Relaxed);
+        let outcome = run.outcome();
+        let is_last = wait > TASK_RETRY_AFTER_MAX || !run.trouble.is_some_and(Trouble::may_pass);
+        let end = End::new(outcome, &run.note(), self.cluster.time_ms());
+        let report = Box::new(Report { fence: lease.fence, revision: source.revision, run, end, is_last, memory });
+        let command = Command::Source(SourceCommand::Report { name: name.to_owned(), report });
+        loop {
+            match self.control.group.propose(command.clone()).await.map_err(NodeError::from) {
+                Ok(_) | Err(NodeError::Control(_)) => return Some(outcome),
+                Err(_not_now) => tokio::time::sleep(TASK_POLL).await,
+            }
+        }
+    }
+}
+
+impl Attempt<'_> {
+    async fn import(&mut self, known: Option<&Imported>) -> Result<(), Failure> {
+        let settings = Arc::clone(&self.sources.settings.borrow());
+        let etag = known.and_then(|known| known.etag.as_deref());
+        let fetched = fetch::fetch(self.source, etag, &settings, &self.sources.imports.disk).await?;
+        let etag = match fetched {
+            None => etag.map(str::to_owned),
+            Some((_, facts)) if known.is_some_and(|known| known.hash == facts.hash()) => facts.etag,
+            Some((file, facts)) => return self.follow(file, facts).await,
+        };
+        self.memory.imported = known.map(|known| Imported { fence: self.lease.fence, etag, ..known.clone() });
+        (self.run.same_file, self.run.counts.unchanged) = (true, known.map_or(0, |known| known.rows));
+        Ok(())
+    }
+
+    /// Brings the bucket in step with a file.
+    async fn follow(&mut self, file: File, facts: Facts) -> Result<(), Failure> {
+        let (definition, hash) = (&self.source.definition, facts.hash());
+        let mut shape = shape(definition, &facts.head)?;
+        // Many servers name Latin-1 for every file, so their word counts only for a file that is not UTF-8.
+        if shape.encoding.is_none() && facts.charset.is_some() && !needs_no_encoding(&file).await? {
+            shape.encoding = facts.charset;
+        }
+        let options = ImportOptions { shape, existing: ExistingRow::Replace };
+        let mut surveyed = self.sources.imports.survey(file, options).await?;
+        let keys = surveyed.take_keys();
+        let is_mirror = definition.mode == Mode::Mirror;
+        let comparison = if is_mirror { self.compare(&keys, &facts).await? } else { Comparison::default() };
+        // An approval ends with the next other file, so that a file which comes back by accident is judged again.
+        self.memory.approved.take_if(|approved| *approved != hash);
+        let is_approved = self.memory.approved.is_some();
+        let objection = comparison.objection(definition.max_removed).filter(|_| is_mirror && !is_approved);
+        self.memory.held = objection.map(|_| hash);
+        let lacks = format!("the file lacks {} of {} rows", comparison.vanished, comparison.keys);
+        if let Some(trouble) = objection.filter(|trouble| !trouble.stores_rows()) {
+            return Err(Failure::new(trouble, lacks));
+        }
+        self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
+        let bucket = self.store(surveyed).await?;
+        self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
+        if let Some(trouble) = objection {
+            return Err(Failure::new(
+                trouble,
+                if trouble == Trouble::RejectedRows { &self.run.detail } else { &lacks },
+            ));
+        }
+        if comparison.vanished > 0 {
+            self.remove_vanished(&bucket, &keys).await.map_err(Failure::interrupted)?;
+        }
+        self.memory.keys_before_hold = None;
+        // After a takeover the first runner may still have had writes on their way.
+        let is_clean = self.lease.try_number == 1 && (self.run.counts.rejected == 0 || is_approved);
+        // If the bucket loses its TTL, the next run must take the expiry off these rows.
+        let stays = bucket.definition.ttl_ms.is_none();
+        let rows = self.run.counts.added + self.run.counts.changed + self.run.counts.unchanged;
+        let imported = Imported { fence: self.lease.fence, bucket: bucket.id, hash, etag: facts.etag, rows };
+        self.memory.imported = (is_clean && stays).then_some(imported);
+        Ok(())
+    }
+
+    async fn compare(&self, file: &FileKeys, facts: &Facts) -> Result<Comparison, NodeError> {
+        let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
+        let mut comparison =
+            Comparison { rows: file.rows, rejected: file.rejected, lost_newline, ..Comparison::default() };
+        let view = self.sources.control.view();
+        let bucket = match view.named(&self.source.definition.bucket) {
+            Err(NodeError::NoSuchBucket { .. }) => return Ok(comparison),
+            bucket => bucket?,
+        };
+        let mut vanished = Vanished::new(&self.sources.imports, bucket, file).await?;
+        while let Some(page) = vanished.next_page().await? {
+            comparison.vanished += page.len() as u64;
+        }
+        let before_hold = self.memory.keys_before_hold.filter(|keys| *keys > 0).unwrap_or(u64::MAX);
+        comparison.keys = vanished.keys.min(before_hold).max(comparison.vanished);
+        Ok(comparison)
+    }
+
+    async fn store(&mut self, surveyed: Surveyed) -> Result<Bucket, Failure> {
+        let (imports, name) = (&self.sources.imports, &self.source.definition.bucket);
+        let caller = Caller { name: format!("source {}", self.name).into(), ..Caller::local() };
+        let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
+        let bucket = self.sources.control.bucket_here(name)?;
+        let report = import.finish().await.map_err(Failure::interrupted)?;
+        let (changed, unchanged, rejected) = (report.changed, report.unchanged, report.rejected);
+        self.run.counts = Counts { added: report.stored - changed, changed, removed: 0, unchanged, rejected };
+        let errors = report.errors.iter().take(3).map(|RowError { line, reason, .. }| format!("line {line}: {reason}"));
+        self.run.detail = errors.chain(report.notes).collect::<Vec<_>>().join("; ");
+        Ok(bucket)
+    }
+
+    async fn remove_vanished(&mut self, bucket: &Bucket, file: &FileKeys) -> Result<(), NodeError> {
+        let imports = &self.sources.imports;
+        let mut vanished = Vanished::new(imports, bucket, file).await?;
+        while let Some(page) = vanished.next_page().await? {
+            // Under another definition the bucket may be open to other writers.
+            if self.sources.control.state().source(self.name)?.0.revision != self.source.revision {
+                return Err(NodeError::Unsuitable("the source was changed during the run".to_owned()));
+            }
+            self.run.counts.removed += mirror::remove(imports, bucket, page, self.watch.clone()).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
+    const DOING: &str = "reading the file of a source";
+    let failed = |source| NodeError::Io { doing: DOING, source };
+    let file = file.try_clone().map_err(failed)?;
+    ringfort_runtime::worker::block(DOING, move || crate::import::needs_no_encoding(&file).map_err(failed)).await
+}
+
+fn shape(definition: &Definition, head: &[u8]) -> Result<Shape, Failure> {
+    if compressed::gunzipped(head).and_then(compressed::head).is_ok_and(|plain| is_web_page(&plain)) {
+        return Err(Failure::new(Trouble::WebPage, "it may be a login page; check the URL and the secret"));
+    }
+    let format = match (definition.format, Format::by_name(Path::new(definition.public_from()))) {
+        (Some(FileFormat::Csv), _) => Format::Csv,
+        (Some(FileFormat::Ndjson), _) => Format::Ndjson,
+        (None, Some(format)) => format,
+        (None, None) => Format::by_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?,
+    };
+    Ok(Shape {
+        format,
+        key: definition.key.clone(),
+        encoding: definition.encoding.as_deref().and_then(Encoding::named),
+        separator: definition.separator,
+        sheet: definition.sheet.clone(),
+        skip_lines: definition.skip_lines,
+    })
+}

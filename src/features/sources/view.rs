@@ -1,0 +1,133 @@
+//! Sources and their runs as the API, the console and the commands show them.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::sources::{Sources, health};
+use crate::tasks::view::TaskView;
+use ringfort_base::codec;
+use ringfort_proto::control::State;
+use ringfort_proto::sources::definition::Document;
+use ringfort_proto::sources::state::{Counts, Run, Source};
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::state::Task;
+use ringfort_runtime::error::NodeError;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceView {
+    pub name: String,
+    pub definition: Document,
+    pub has_secret: bool,
+    /// For people.
+    pub schedule: String,
+    /// `running`, `retrying`, `due`, `paused` or `idle`.
+    pub state: String,
+    pub paused: bool,
+    /// The next tick.
+    pub next: Option<String>,
+    /// The name of the node that runs it now.
+    pub running_on: Option<String>,
+    /// Why it needs an operator.
+    pub failure: Option<String>,
+    /// The SHA-256 of the file that waits for an approval.
+    pub held: Option<String>,
+    /// The latest first.
+    pub runs: Vec<SourceRunView>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceRunView {
+    pub tick: String,
+    pub by: String,
+    pub took_ms: u64,
+    /// `ok`, `failed` or `missed`.
+    pub outcome: String,
+    #[serde(flatten)]
+    pub counts: Counts,
+    /// The file was the same as before, so its rows were not read.
+    pub same_file: bool,
+    pub failure: Option<String>,
+    /// May quote the file, so only those who may define sources get it.
+    pub detail: Option<String>,
+}
+
+impl SourceRunView {
+    fn new(run: &Run, may_define: bool) -> Self {
+        Self {
+            tick: tick_text(run.tick_ms),
+            by: run.by.clone(),
+            took_ms: run.took_ms,
+            outcome: run.outcome().name().to_owned(),
+            counts: run.counts,
+            same_file: run.same_file,
+            failure: run.trouble.map(|trouble| trouble.text().to_owned()),
+            detail: (may_define && !run.detail.is_empty()).then(|| run.detail.clone()),
+        }
+    }
+
+    /// What there is to say beside the counts.
+    #[must_use]
+    pub fn remarks(&self) -> String {
+        let parts =
+            [self.same_file.then_some("the file is unchanged"), self.failure.as_deref(), self.detail.as_deref()];
+        parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    }
+
+    #[must_use]
+    pub fn took(&self) -> String {
+        format!("{:.1} s", self.took_ms as f64 / 1000.0)
+    }
+}
+
+impl Sources {
+    /// All sources by name, each with its last `runs` runs.
+    #[must_use]
+    pub fn views(&self, runs: usize, may_define: bool) -> Vec<SourceView> {
+        let state = self.control.state();
+        state.sources().map(|source| self.view_of(&state, source, runs, may_define)).collect()
+    }
+
+    /// # Errors
+    /// There is no such source.
+    pub async fn view(&self, name: &str, may_define: bool) -> Result<SourceView, NodeError> {
+        let state = self.state_with(name).await?;
+        let (source, task) = state.source(name)?;
+        Ok(self.view_of(&state, (&name.to_owned(), source, task), usize::MAX, may_define))
+    }
+
+    /// A source that is missing here may have been made at another node a moment ago.
+    pub(super) async fn state_with(&self, name: &str) -> Result<Arc<State>, NodeError> {
+        if self.control.state().source(name).is_err() {
+            let _no_leader = self.control.group.catch_up().await;
+        }
+        let state = self.control.state();
+        state.source(name)?;
+        Ok(state)
+    }
+
+    fn view_of(
+        &self,
+        state: &State,
+        (name, source, task): (&String, &Source, &Task),
+        runs: usize,
+        may_define: bool,
+    ) -> SourceView {
+        let TaskView { name, schedule, state: doing, paused, next, .. } =
+            TaskView::new(name, task, self.cluster.time_ms(), false);
+        let from = if may_define { &source.definition.from } else { source.definition.public_from() };
+        SourceView {
+            name,
+            definition: Document { from: from.to_owned(), ..source.definition.document(&task.definition) },
+            has_secret: source.secret.is_some(),
+            schedule,
+            state: doing,
+            paused,
+            next,
+            running_on: task.current().map(|current| current.holder.node.clone()),
+            failure: health::failure(state, source, task).map(|trouble| trouble.text().to_owned()),
+            held: source.memory.held.map(|hash| codec::hex(&hash)),
+            runs: source.runs.iter().rev().take(runs).map(|run| SourceRunView::new(run, may_define)).collect(),
+        }
+    }
+}

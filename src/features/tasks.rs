@@ -1,0 +1,339 @@
+//! The task service passes requests of operators and workers to the scheduler. [`ringfort_proto::tasks`] defines the
+//! terms and makes the decisions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::backup::format::SavedTask;
+use crate::sources::Sources;
+use crate::tasks::dispatcher::Dispatcher;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK};
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_net::call::Endpoint;
+use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::register;
+use ringfort_proto::tasks::TaskError;
+use ringfort_proto::tasks::definition::{Document, On};
+use ringfort_proto::tasks::ledger::{End, Outcome};
+use ringfort_proto::tasks::program::{Holder, Life, Program};
+use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
+use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{Lane, draw};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
+use ringfort_runtime::stopping::Stopping;
+
+mod dispatcher;
+mod health;
+pub mod lease;
+pub mod ledger;
+mod runner;
+pub mod view;
+
+/// Workers that wait at one node: a quarter of its requests, so that devices still get in.
+const TASK_WAITERS_MAX: usize = 256;
+
+/// Defines, schedules and runs tasks.
+pub struct TaskService {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    /// For the ledgers.
+    keys: Keys,
+    /// Runs the tasks that are sources.
+    sources: Arc<Sources>,
+    settings: watch::Receiver<Arc<Settings>>,
+    stopping: Stopping,
+    /// Schedules the tasks that run once for the cluster.
+    shared: Dispatcher,
+    /// Schedules the tasks that run on each node.
+    local: Dispatcher,
+    waiters: Semaphore,
+    /// Read by each call to a program while it lasts.
+    calls: RwLock<()>,
+}
+
+/// What an operator does to a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskAction {
+    Run,
+    Pause,
+    Resume,
+    Remove,
+}
+
+impl TaskAction {
+    /// By the last word of its route.
+    ///
+    /// # Errors
+    /// [`NodeError::NotFound`].
+    pub fn named(word: &str) -> Result<Self, NodeError> {
+        match word {
+            "run" => Ok(Self::Run),
+            "pause" => Ok(Self::Pause),
+            "resume" => Ok(Self::Resume),
+            _ => Err(NodeError::NotFound { what: "action", name: word.to_owned() }),
+        }
+    }
+}
+
+fn no_scheduler() -> NodeError {
+    NodeError::NoControl { reason: "no leader is ready to schedule tasks".to_owned() }
+}
+
+impl TaskService {
+    pub fn open(runtime: &Runtime, keys: Keys, sources: Arc<Sources>) -> Self {
+        Self {
+            shared: Dispatcher::new(runtime.control.group.clone()),
+            local: Dispatcher::open(runtime.disk.dir().to_owned()),
+            waiters: Semaphore::new(TASK_WAITERS_MAX),
+            calls: RwLock::default(),
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            sources,
+            settings: runtime.configuration.watch(),
+            stopping: runtime.stopping.clone(),
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.waiters.is_closed()
+    }
+
+    fn dispatcher_of(&self, name: &str) -> &Dispatcher {
+        if self.local.tasks().all.contains_key(name) { &self.local } else { &self.shared }
+    }
+
+    fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
+        Endpoint::new(url, &self.settings.borrow().may_call)
+    }
+
+    /// Makes or replaces a task. Returns whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+        let definition = Box::new(document.parse()?);
+        if let Some(url) = &definition.call {
+            self.endpoint(url).map_err(|reason| TaskError::invalid("call", reason))?;
+        }
+        let command =
+            TaskCommand::Put { name: name.to_owned(), definition, fence_floor: 0, at_ms: self.cluster.time_ms() };
+        Ok(self.order(caller, command).await? == Applied::Made)
+    }
+
+    /// Makes a task of a backup, with fences above those that the lost cluster gave out after the backup.
+    /// A task that is there already, as that of an `alone` that started first, gets only the fences.
+    pub async fn restore(&self, caller: &Caller, name: &str, saved: &SavedTask) -> Result<(), NodeError> {
+        let known = self.control.state().tasks.all.get(name).map(|task| task.definition.clone());
+        let is_paused = saved.paused && known.is_none();
+        let fence_floor = register::floor_after_restore(saved.fence, self.cluster.time_ms()).saturating_add(FENCE_JUMP);
+        let definition = Box::new(known.map_or_else(|| saved.definition.parse(), Ok)?);
+        let command =
+            TaskCommand::Put { name: name.to_owned(), definition, fence_floor, at_ms: self.cluster.time_ms() };
+        self.order(caller, command).await?;
+        if is_paused { self.act(caller, name, TaskAction::Pause).await } else { Ok(()) }
+    }
+
+    /// Makes the task of `ringfort alone` where it is missing.
+    ///
+    /// # Errors
+    /// [`NodeError`]; a task with a schedule stays as it is.
+    pub async fn ensure_always(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+        if !self.control.state().tasks.named(name).is_ok_and(|task| task.definition.is_always()) {
+            self.put(caller, name, &Document::always()).await?;
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn act(&self, caller: &Caller, name: &str, action: TaskAction) -> Result<(), NodeError> {
+        let at_ms = self.cluster.time_ms();
+        let command = match action {
+            TaskAction::Run => Change::RunNow { at_ms }.of(name),
+            TaskAction::Pause => Change::Pause.of(name),
+            TaskAction::Resume => Change::Resume { at_ms }.of(name),
+            TaskAction::Remove => TaskCommand::Remove { name: name.to_owned() },
+        };
+        self.order(caller, command).await.map(drop)
+    }
+
+    async fn order(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
+        let applied = self.control.order(caller, Command::Task(command)).await?;
+        self.follow_definitions().await;
+        Ok(applied)
+    }
+
+    async fn follow_definitions(&self) {
+        let (cluster, local) = (&self.shared, &self.local);
+        let _at_the_next_poll = local.follow(cluster.tasks(), self.cluster.time_ms()).await;
+    }
+
+    /// Begins a try for a worker; none where there was none within `wait`.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn take(&self, name: &str, life: Life, wait: Duration) -> Result<Option<Lease>, NodeError> {
+        let place = (!wait.is_zero()).then(|| self.waiters.try_acquire());
+        let _place = place.transpose().map_err(|_full| NodeError::Busy)?;
+        self.take_try(name, &self.holder(Some(life)), wait).await
+    }
+
+    fn holder(&self, life: Option<Life>) -> Holder {
+        Holder { node: self.cluster.who.name.clone(), life, ticket: draw() }
+    }
+
+    async fn take_try(&self, name: &str, holder: &Holder, wait: Duration) -> Result<Option<Lease>, NodeError> {
+        let began = time::mono();
+        let stamp = |tasks: &Tasks| (tasks.leader, tasks.all.get(name).map(|task| task.revision));
+        let mut is_repeated = false;
+        while !self.is_stopping() {
+            let dispatcher = self.dispatcher_of(name);
+            let seen = stamp(&dispatcher.tasks());
+            let request = TaskRequest::Take { name: name.to_owned(), holder: holder.clone(), is_repeated };
+            let response = match self.ask_scheduler(dispatcher, request).await {
+                // The try may have begun, and only this holder gets it.
+                Err(NodeError::NoControl { .. }) if began.elapsed() < wait => continue,
+                response => response?,
+            };
+            if let TaskResponse::Lease(lease) = response {
+                return Ok(Some(lease));
+            }
+            let TaskResponse::Wait { ms } = response else { break };
+            tokio::select! {
+                () = sleep(Duration::from_millis(ms).min(wait.saturating_sub(began.elapsed()))) => {}
+                () = dispatcher.until(|tasks| stamp(tasks) != seen) => {}
+                () = self.stopping.begun() => {}
+            }
+            if began.elapsed() >= wait {
+                break;
+            }
+            is_repeated = true;
+        }
+        Ok(None)
+    }
+
+    /// Renews a try.
+    ///
+    /// # Errors
+    /// [`TaskError::Fenced`] where it is over, and others.
+    pub async fn beat(&self, name: &str, fence: u64) -> Result<Lease, NodeError> {
+        let request = TaskRequest::Beat { name: name.to_owned(), fence };
+        let response = self.ask_scheduler(self.dispatcher_of(name), request).await?;
+        if let TaskResponse::Lease(lease) = response { Ok(lease) } else { Err(no_scheduler()) }
+    }
+
+    /// Records the end of a try; the same report again changes nothing.
+    ///
+    /// # Errors
+    /// [`TaskError::Fenced`] where it was taken away, and others.
+    pub async fn end_try(&self, name: &str, fence: u64, outcome: Outcome, note: &str) -> Result<(), NodeError> {
+        let end = End::new(outcome, note, self.cluster.time_ms());
+        self.dispatcher_of(name).commit(Change::Report { fence, end }.of(name)).await
+    }
+
+    /// Renews a program and its tries. Returns the milliseconds of its lease, and its fences by task.
+    ///
+    /// # Errors
+    /// [`TaskError::NameTaken`], and others.
+    pub async fn beat_program(
+        &self,
+        life: Life,
+        url: Option<String>,
+        is_new: bool,
+    ) -> Result<(u64, BTreeMap<String, u64>), NodeError> {
+        let (cluster, local) = (&self.shared, &self.local);
+        let request =
+            TaskRequest::Program { program: Program { life, node: self.cluster.who.name.clone(), url }, is_new };
+        let (began, mut lease_ms, mut all) = (time::mono(), u64::MAX, BTreeMap::new());
+        for dispatcher in (!is_new && local.tasks().is_used()).then_some(local).into_iter().chain([cluster]) {
+            match self.ask_scheduler(dispatcher, request.clone()).await {
+                Ok(TaskResponse::Program { good_for_ms, fences }) => {
+                    lease_ms = lease_ms.min(good_for_ms);
+                    all.extend(fences);
+                }
+                // Tries of tasks on each machine go on without a leader.
+                Err(NodeError::NoControl { .. }) if !all.is_empty() => {}
+                other => return Err(other.err().unwrap_or_else(no_scheduler)),
+            }
+        }
+        Ok((lease_ms.saturating_sub(time::millis(began.elapsed())), all))
+    }
+
+    /// Asks the cluster's scheduler about programs and their lives.
+    pub(crate) async fn ask_about_lives(&self, request: TaskRequest) -> Result<TaskResponse, NodeError> {
+        self.ask_scheduler(&self.shared, request).await
+    }
+
+    /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer counts from now.
+    async fn ask_scheduler(&self, dispatcher: &Dispatcher, request: TaskRequest) -> Result<TaskResponse, NodeError> {
+        let began = time::mono();
+        while began.elapsed() < CONTROL_PATIENCE {
+            let asked_ms = time::since_boot_ms();
+            let other = self
+                .control
+                .group
+                .leader()
+                .filter(|leader| *leader != self.cluster.who.node && dispatcher.on() == On::One);
+            let mut response = match other {
+                Some(leader) => self.ask_leader(leader, request.clone()).await,
+                None => self.dispatch(dispatcher, request.clone()).await,
+            };
+            if let TaskResponse::Refused(error) = response {
+                return Err(error.into());
+            }
+            if let TaskResponse::Lease(lease) = &mut response {
+                lease.good_for_ms = lease.good_for_ms.saturating_sub(time::since_boot_ms() - asked_ms);
+            }
+            if response != TaskResponse::NotReady {
+                return Ok(response);
+            }
+            sleep(CONTROL_TICK).await;
+        }
+        Err(no_scheduler())
+    }
+
+    async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
+        let within = CONTROL_PATIENCE + CONTROL_COMMIT_WAIT;
+        let (steady_ms, left_ms, request) =
+            (time::steady_ms().0, time::millis(within), Request::Task(Box::new(request)));
+        let body =
+            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.cluster.stamp(), request }
+                .encode();
+        let mut answer = self.cluster.ask(leader, Lane::Requests, body, within);
+        // A frozen leader never answers, and heartbeats must reach its successor in time.
+        while self.control.group.leader().is_none_or(|now| now == leader) {
+            match timeout(CONTROL_TICK, &mut answer).await {
+                Ok(Ok(ResponseFrame { response: Response::Task(response), .. })) => return *response,
+                Ok(_) => break,
+                Err(_not_yet) => {}
+            }
+        }
+        TaskResponse::NotReady
+    }
+
+    /// Answers another node.
+    pub async fn answer(&self, request: TaskRequest) -> TaskResponse {
+        self.dispatch(&self.shared, request).await
+    }
+
+    async fn dispatch(&self, dispatcher: &Dispatcher, request: TaskRequest) -> TaskResponse {
+        if self.cluster.knows_time() {
+            dispatcher.handle(request, self.cluster.time_ms()).await
+        } else {
+            TaskResponse::NotReady
+        }
+    }
+}

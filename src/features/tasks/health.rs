@@ -1,0 +1,79 @@
+//! What tasks tell the diagnostics: their alarm, their metrics and their ledgers in a bundle. None of it quotes a program.
+
+use serde_json::{Value, json};
+
+use super::TaskService;
+use super::view::RunView;
+use ringfort_proto::diagnostics::alarm::code::Code;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+use ringfort_proto::tasks::definition::On;
+use ringfort_proto::tasks::health;
+use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+
+/// Tasks that an alarm names.
+const NAMED_MAX: usize = 5;
+/// Rows of each ledger in a bundle: a month of a nightly task.
+const BUNDLE_ROWS: usize = 30;
+
+impl TaskService {
+    /// By name, with the reason. Sources have an alarm of their own.
+    fn failing(&self, on: On) -> Vec<(String, String)> {
+        let (state, now_ms) = (self.control.state(), self.cluster.time_ms());
+        let tasks = if on == On::One { self.shared.tasks() } else { self.local.tasks() };
+        let own = tasks
+            .all
+            .iter()
+            .filter(|(name, task)| task.definition.on == on && !state.sections.sources.contains_key(*name));
+        own.filter_map(|(name, task)| Some((name.clone(), health::failure(task, now_ms)?))).collect()
+    }
+}
+
+impl Subsystem for TaskService {
+    fn gauges(&self) -> Vec<Gauge> {
+        let value = (self.failing(On::One).len() + self.failing(On::Each).len()) as u64;
+        vec![Gauge { name: "ringfort_tasks_failing", help: "Tasks whose last run did not succeed.", value }]
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        let me = &self.cluster.who;
+        let kinds = [
+            (On::One, Subject::Cluster, String::new()),
+            (On::Each, Subject::Node(me.node), format!(" on {}", me.name)),
+        ];
+        let finding = |(on, subject, place): (On, Subject, String)| {
+            let all = self.failing(on);
+            let (first, _) = all.first()?;
+            let named =
+                all.iter().take(NAMED_MAX).map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
+            let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+            let to_do = format!(
+                "Read the program's answer in the task's ledger (`ringfort task runs {first}`). The alarm ends when a run \
+                 succeeds, when a program runs a task that should always run, or when you pause the task."
+            );
+            Some(Finding::new(Code::TaskFailing, subject, named.chain(more).collect::<Vec<_>>().join(" "), to_do))
+        };
+        kinds.into_iter().filter_map(finding).collect()
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        Some(BundlePart::new("tasks", async {
+            let (state, mut tasks) = (self.control.state(), Vec::new());
+            for view in self.views(false).into_iter().filter(|view| !state.sections.sources.contains_key(&view.name)) {
+                let Some(task) = state.tasks.all.get(&view.name) else { continue };
+                let row = |run: RunView| {
+                    let outcome = [Outcome::Failed, Outcome::Unknown, Outcome::Missed]
+                        .into_iter()
+                        .find(|it| run.outcome.as_deref() == Some(it.name()));
+                    let failure = outcome.and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
+                    json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })
+                };
+                let runs = self.runs(&view.name, None, BUNDLE_ROWS).await.map(|page| page.runs).unwrap_or_default();
+                let runs: Vec<Value> = runs.into_iter().map(row).collect();
+                tasks.push(json!({ "name": view.name, "schedule": view.schedule, "state": view.state, "next": view.next, "runs": runs }));
+            }
+            json!({ "tasks": tasks })
+        }))
+    }
+}

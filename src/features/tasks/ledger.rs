@@ -1,0 +1,161 @@
+//! The ledger in its bucket: rows are copied there, and read from there and from the task's state.
+//!
+//! A row's key is `TASK-ID/POSITION`, so two leaders that copy one row write one key.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::tasks::TaskService;
+use crate::tasks::dispatcher::Dispatcher;
+use crate::tasks::view::RunView;
+use ringfort_base::codec::Blob;
+use ringfort_base::limits::LEDGER_ROWS_KEPT;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::tasks::definition::On;
+use ringfort_proto::tasks::ledger::{BUCKET, Outcome, Row};
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
+use ringfort_runtime::error::NodeError;
+
+const COPY_EVERY: Duration = Duration::from_secs(1);
+/// Sorts after every position.
+const END: &str = "~";
+
+/// A page of a ledger.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RunsView {
+    /// The latest first.
+    pub runs: Vec<RunView>,
+    /// `before` of the next page.
+    pub next: Option<String>,
+    /// Why only the latest rows are there.
+    pub incomplete: Option<String>,
+}
+
+/// Consecutive rows of a ledger with their positions, the highest first.
+#[derive(Default)]
+struct Stretch {
+    rows: Vec<(String, RunView)>,
+    has_more: bool,
+    /// Why the rows of the bucket are missing.
+    error: Option<NodeError>,
+}
+
+impl TaskService {
+    /// Where a row stands in its ledger, and whose it is where each node has its own.
+    fn position(&self, task: &Task, row: &Row) -> (String, Option<String>) {
+        let me = &self.cluster.who;
+        match task.definition.on {
+            On::One => (format!("{:016x}", row.number), None),
+            On::Each => (format!("{:016x}-{}-{}", row.ticks.first_ms, me.node, row.number), Some(me.name.clone())),
+        }
+    }
+
+    /// Copies the rows of the tasks that this node schedules.
+    pub(super) async fn keep_ledgers(&self) {
+        // By the id of the task, the number of the last row that is copied.
+        let mut copied: BTreeMap<u64, u64> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(COPY_EVERY).await;
+            let before = std::mem::take(&mut copied);
+            for dispatcher in [&self.shared, &self.local].into_iter().filter(|it| it.lead().is_some()) {
+                for (name, task) in &dispatcher.tasks().all {
+                    let copied = copied.entry(task.id).or_insert(before.get(&task.id).copied().unwrap_or(0));
+                    if let Err(error) = self.copy_rows(dispatcher, name, task, copied).await {
+                        tracing::debug!(task = name, %error, "rows of the ledger are copied later");
+                    }
+                }
+            }
+        }
+    }
+
+    async fn copy_rows(
+        &self,
+        dispatcher: &Dispatcher,
+        name: &str,
+        task: &Task,
+        copied: &mut u64,
+    ) -> Result<(), NodeError> {
+        let (view, after) = (self.control.view(), *copied);
+        let Some(bucket) = view.state.buckets.get(BUCKET) else { return Ok(()) };
+        for row in task.rows.settled().filter(|row| row.number > after) {
+            let (position, node) = self.position(task, row);
+            let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
+            let body = Blob(row.encode(node.as_deref()).into());
+            let action = Action::Put { content_type: "application/octet-stream".to_owned(), body, ttl_ms: None };
+            Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
+            *copied = row.number;
+            if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
+                // Without the note: logs leave the site in bundles, and a program may answer anything.
+                let (tick, outcome) = (tick_text(row.ticks.first_ms), row.end.outcome.name());
+                tracing::warn!(task = name, tick, outcome, "a run did not succeed; `ringfort task runs` says why");
+            }
+        }
+        // One command for several rows.
+        if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
+            dispatcher.commit(Change::Trim { copied: *copied }.of(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// A page of a task's ledger.
+    ///
+    /// # Errors
+    /// There is no such task, or a later page cannot be read.
+    pub async fn runs(&self, name: &str, before: Option<&str>, limit: usize) -> Result<RunsView, NodeError> {
+        // The state first: a row leaves it only after it is in the bucket.
+        let task = self.known(name).await?;
+        // Rows of a task on each node sort by tick. Those that a wrong clock dated in the future come last, or they would hide
+        // the latest runs until that date.
+        let horizon = format!("{:016x}", self.cluster.time_ms() + CLOCK_STEP_MS_MAX);
+        let ranges = match (task.definition.on, before) {
+            (On::One, _) => vec![""..before.unwrap_or(END)],
+            (On::Each, Some(before)) if before > horizon.as_str() => vec![horizon.as_str()..before],
+            (On::Each, _) => vec![""..before.unwrap_or(&horizon), horizon.as_str()..END],
+        };
+        let mut page = Stretch::default();
+        for range in ranges {
+            if !page.has_more && page.error.is_none() {
+                self.read_rows(&task, range, limit, &mut page).await;
+            }
+        }
+        let incomplete = match page.error {
+            Some(error) if before.is_some() => return Err(error),
+            error => error.map(|error| format!("older runs cannot be read now: {error}")),
+        };
+        let (mut positions, runs): (Vec<_>, _) = page.rows.into_iter().take(limit).unzip();
+        Ok(RunsView { runs, next: positions.pop().filter(|_| page.has_more), incomplete })
+    }
+
+    /// Appends the highest rows of a range of positions.
+    async fn read_rows(&self, task: &Task, positions: std::ops::Range<&str>, limit: usize, to: &mut Stretch) {
+        let mut rows = BTreeMap::new();
+        for row in task.rows.all() {
+            let (position, node) = self.position(task, row);
+            rows.insert(position, RunView::of_row(row, node));
+        }
+        if let Some(bucket) = self.control.state().buckets.get(BUCKET) {
+            let prefix = format!("{}/", task.id);
+            let [lowest, after] = [positions.start, positions.end].map(|at| format!("{prefix}{at}").into_bytes());
+            let range = Range { prefix: prefix.clone().into_bytes(), after, way: Way::Back };
+            match self.keys.list_bucket(bucket.id, range, limit, Depth::Whole).await {
+                Ok((page, values)) => {
+                    to.has_more = page.next.is_some() && page.keys.iter().all(|listed| *listed.key >= *lowest);
+                    rows.extend(page.keys.iter().zip(values).filter_map(|(listed, value)| {
+                        let position = std::str::from_utf8(&listed.key).ok()?.strip_prefix(&prefix)?;
+                        let (row, node) = Row::decode(&value?.0)?;
+                        Some((position.to_owned(), RunView::of_row(&row, node)))
+                    }));
+                }
+                Err(error) => to.error = Some(error),
+            }
+        }
+        to.rows.extend(rows.into_iter().rev().filter(|(position, _)| positions.contains(&position.as_str())));
+        to.has_more |= to.rows.len() > limit;
+    }
+}

@@ -1,0 +1,211 @@
+//! The background work for tasks: a node polls its schedulers, and takes and calls the tasks that have a `call`. A cluster
+//! without tasks and programs sets no timer and sends no message for it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::tasks::TaskService;
+use crate::tasks::lease::{LeaseKeeper, LeaseWatch};
+use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
+use ringfort_base::time;
+use ringfort_net::roots;
+use ringfort_proto::tasks::definition::{Definition, On};
+use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::scheduler::{Lease, over_limit};
+use ringfort_proto::tasks::state::Tasks;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// The longest pause of a node whose program refuses connections.
+const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How long a node that stops waits for its calls, while it still serves.
+const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
+
+/// Between two heartbeats of a node: three may get lost.
+const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
+
+impl TaskService {
+    /// Does the work for tasks until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        let (cluster, local) = (&self.shared, &self.local);
+        let work = async {
+            if !local.tasks().is_used() {
+                cluster.until(Tasks::is_used).await;
+            }
+            while !self.cluster.knows_time() {
+                sleep(TASK_POLL).await;
+            }
+            let poll = async {
+                loop {
+                    cluster.poll(self.cluster.time_ms()).await;
+                    sleep(TASK_POLL).await;
+                }
+            };
+            Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_ledgers()) }).await;
+        };
+        tokio::select! {
+            () = work => {}
+            () = self.stopping.begun() => {}
+        }
+    }
+
+    /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is cut off is made again elsewhere.
+    pub async fn finish_calls(&self) {
+        self.waiters.close();
+        let _cut_off = timeout(TASK_STOP_WAIT, self.calls.write()).await;
+    }
+
+    /// The part that never waits for the control group.
+    async fn keep_runners(self: &Arc<Self>) {
+        let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
+        loop {
+            self.follow_definitions().await;
+            self.local.poll(self.cluster.time_ms()).await;
+            runners.retain(|_, runner| !runner.is_finished());
+            for tasks in [self.shared.tasks(), self.local.tasks()] {
+                for (name, _) in tasks.all.iter().filter(|(_, task)| task.definition.call.is_some()) {
+                    runners
+                        .entry(name.clone())
+                        .or_insert_with(|| worker::spawn("task", Arc::clone(self).run_task(name.clone())));
+                }
+            }
+            sleep(TASK_POLL).await;
+        }
+    }
+
+    fn called_definition(&self, name: &str) -> Option<Definition> {
+        let tasks = self.dispatcher_of(name).tasks();
+        Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
+    }
+
+    /// Competes with the other nodes for the tries of a task, for as long as it has a `call`.
+    async fn run_task(self: Arc<Self>, name: String) {
+        let (mut pause, mut holder) = (Duration::ZERO, self.holder(None));
+        while !self.is_stopping() && self.called_definition(&name).is_some() {
+            // A drained node only looks now and then, so the others come first.
+            let (wait_ms, rest) = if self.cluster.sends_away() { (0, BEAT) } else { (TASK_ASK_MS_MAX, TASK_POLL) };
+            let Ok(Some(lease)) = self.take_try(&name, &holder, Duration::from_millis(wait_ms)).await else {
+                sleep(rest).await;
+                continue;
+            };
+            holder = self.holder(None);
+            let keeper = LeaseKeeper::new(lease.good_for_ms);
+            let watch = keeper.watch();
+            let outcome = tokio::select! {
+                biased;
+                outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
+                () = self.keep_lease(&name, lease.fence, keeper) => None,
+            };
+            // After a failure this node stands back, so that the next try goes to another machine's program.
+            pause = match outcome {
+                None | Some(Outcome::Ok) => Duration::ZERO,
+                Some(Outcome::Missed) => (pause * 2).clamp(BEAT, TASK_REFUSED_PAUSE_MAX),
+                Some(_) => Duration::from_millis(TASK_RETRY_MS << lease.try_number.saturating_sub(1)) + BEAT / 2,
+            };
+            let run_is_over = |tasks: &Tasks| {
+                tasks.all.get(&name).and_then(|task| task.run.as_ref()).is_none_or(|run| run.tick_ms != lease.tick_ms)
+            };
+            if timeout(pause, self.dispatcher_of(&name).until(run_is_over)).await.is_ok() {
+                pause = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts if nobody took over.
+    async fn keep_lease(&self, name: &str, fence: u64, keeper: LeaseKeeper) {
+        loop {
+            sleep(BEAT).await;
+            match self.beat(name, fence).await {
+                Ok(lease) => keeper.renew(lease.good_for_ms),
+                Err(NodeError::Control(_)) => {
+                    drop(keeper);
+                    // A report may be on its way, and the program may be about to answer.
+                    return sleep(BEAT).await;
+                }
+                Err(_no_leader) => {}
+            }
+        }
+    }
+
+    async fn run_try(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
+        let Ok(_calling) = self.calls.try_read() else {
+            return self
+                .end_try(name, lease.fence, Outcome::Missed, "its machine stopped")
+                .await
+                .ok()
+                .map(|()| Outcome::Missed);
+        };
+        // The definition is then at least as new as the try.
+        self.dispatcher_of(name).until(|tasks| tasks.all.get(name).is_none_or(|task| task.fence >= lease.fence)).await;
+        let definition = self.called_definition(name)?;
+        let limit = Duration::from_millis(definition.limit_ms);
+        let called = if self.control.state().source(name).is_ok() {
+            match timeout(limit, Box::pin(self.sources.run(name, lease, watch))).await {
+                // A source reports its end together with its counts.
+                Ok(outcome) => return outcome,
+                Err(late) => Err(late),
+            }
+        } else {
+            timeout(limit, self.call(name, &definition, lease)).await
+        };
+        let (outcome, note) = called.unwrap_or_else(|_late| (Outcome::Unknown, over_limit(definition.limit_ms)));
+        loop {
+            match self.end_try(name, lease.fence, outcome, &note).await {
+                Ok(()) | Err(NodeError::Control(_)) => return Some(outcome),
+                Err(_not_now) => sleep(TASK_POLL).await,
+            }
+        }
+    }
+
+    async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
+        let began = time::mono();
+        let connect = async {
+            let endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
+            let load = || worker::block("reading certificate authorities", || Ok(roots::load(None)));
+            let authorities =
+                if endpoint.is_tls { load().await.map_err(|error| error.to_string())?? } else { Vec::new() };
+            let stream = endpoint.connect(authorities).await?;
+            // This node may have stood still since it got the try.
+            self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
+            Ok::<_, String>((endpoint, stream))
+        };
+        let (endpoint, stream) = match connect.await {
+            Ok(connected) => connected,
+            Err(reason) => {
+                return (Outcome::Missed, format!("{} did not reach the program: {reason}", self.cluster.who.name));
+            }
+        };
+        let tick = tick_text(lease.tick_ms);
+        let key = match definition.on {
+            On::One => format!("{name}/{tick}"),
+            On::Each => format!("{name}/{tick}/{}", self.cluster.who.node),
+        };
+        let headers = [
+            ("ringfort-tick", tick),
+            ("ringfort-fence", lease.fence.to_string()),
+            ("ringfort-try", lease.try_number.to_string()),
+            ("idempotency-key", key),
+        ];
+        let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
+            Ok(answer) => answer,
+            Err(reason) => return (Outcome::Unknown, reason),
+        };
+        if status == StatusCode::ACCEPTED {
+            // The program reports the end itself.
+            return std::future::pending().await;
+        }
+        if status.is_success() {
+            return (Outcome::Ok, text);
+        }
+        // The try stays open meanwhile, so no machine begins another. It must end within its limit.
+        let left = Duration::from_millis(definition.limit_ms).saturating_sub(began.elapsed() + BEAT);
+        sleep(retry_after.unwrap_or_default().min(TASK_RETRY_AFTER_MAX).min(left)).await;
+        (Outcome::Failed, if text.is_empty() { status.to_string() } else { format!("{status}: {text}") })
+    }
+}

@@ -1,0 +1,216 @@
+//! Tasks, runs and programs as the API, the console and the commands show them.
+
+use serde::{Deserialize, Serialize};
+
+use crate::tasks::TaskService;
+use ringfort_base::time;
+use ringfort_proto::tasks::definition::{Document, On};
+use ringfort_proto::tasks::ledger::{Row, Try};
+use ringfort_proto::tasks::program::Program;
+use ringfort_proto::tasks::schedule::tick_text;
+use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
+use ringfort_proto::tasks::state::{Run, Task};
+use ringfort_runtime::error::NodeError;
+
+/// A task. One that runs on each node has the runs of the node that is asked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskView {
+    pub name: String,
+    pub definition: Document,
+    /// For people.
+    pub schedule: String,
+    /// `running`, `retrying`, `due`, `paused` or `idle`.
+    pub state: String,
+    pub paused: bool,
+    /// The next tick.
+    pub next: Option<String>,
+    /// The run that has no row yet.
+    pub run: Option<RunView>,
+    /// The latest row.
+    pub last: Option<RunView>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunView {
+    pub tick: String,
+    /// How many ticks the row stands for, and the last of them.
+    pub ticks: u64,
+    pub last_tick: String,
+    pub by_hand: bool,
+    /// The node's name, or `PROGRAM on NODE`.
+    pub by: Option<String>,
+    pub fence: Option<u64>,
+    #[serde(rename = "try")]
+    pub try_number: Option<u32>,
+    pub taken_over_from: Option<String>,
+    pub began: Option<String>,
+    pub ended: Option<String>,
+    pub took_ms: Option<u64>,
+    /// None while it runs.
+    pub outcome: Option<String>,
+    pub note: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramView {
+    pub name: String,
+    /// The name of the node that it asks.
+    pub node: String,
+    pub url: Option<String>,
+    pub patience: String,
+    /// `up` or `silent`.
+    pub state: String,
+    /// Since its last heartbeat.
+    pub silent_ms: u64,
+    /// The tasks that it runs.
+    pub tasks: Vec<String>,
+}
+
+impl RunView {
+    fn new(tick_ms: u64, by_hand: bool, of: Option<&Try>) -> Self {
+        Self {
+            tick: tick_text(tick_ms),
+            ticks: 1,
+            last_tick: tick_text(tick_ms),
+            by_hand,
+            by: of.map(|it| it.holder.to_string()),
+            fence: of.map(|it| it.fence),
+            try_number: of.map(|it| it.number),
+            taken_over_from: of.and_then(|it| it.taken_over_from.as_ref()).map(ToString::to_string),
+            began: of.map(|it| time::rfc3339(it.began_ms)),
+            ended: None,
+            took_ms: None,
+            outcome: None,
+            note: String::new(),
+        }
+    }
+
+    fn of_run(run: &Run) -> Self {
+        let note = if run.current.is_some() { String::new() } else { run.end.note.clone() };
+        Self { note, ..Self::new(run.tick_ms, run.by_hand, run.current.as_ref().or(run.last_try.as_ref())) }
+    }
+
+    pub(super) fn of_row(row: &Row, node: Option<String>) -> Self {
+        let begun = Self::new(row.ticks.first_ms, row.by_hand, row.last_try.as_ref());
+        Self {
+            ticks: row.ticks.count,
+            last_tick: tick_text(row.ticks.last_ms),
+            by: begun.by.or(node),
+            ended: Some(time::rfc3339(row.end.at_ms)),
+            took_ms: row.last_try.as_ref().map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
+            outcome: Some(row.end.outcome.name().to_owned()),
+            note: row.end.note.clone(),
+            ..begun
+        }
+    }
+
+    /// The outcome for people: `missed, 23 ticks`.
+    #[must_use]
+    pub fn result(&self) -> String {
+        let outcome = self.outcome.as_deref().unwrap_or("running");
+        if self.ticks > 1 { format!("{outcome}, {} ticks", self.ticks) } else { outcome.to_owned() }
+    }
+
+    /// How long the last try took, for people.
+    #[must_use]
+    pub fn took(&self) -> Option<String> {
+        self.took_ms.map(|ms| match ms {
+            0..1000 => format!("{ms} ms"),
+            1000..120_000 => format!("{:.1} s", ms as f64 / 1000.0),
+            120_000..7_200_000 => format!("{} min", ms / 60_000),
+            _ => format!("{} h", ms / 3_600_000),
+        })
+    }
+
+    /// The note, after what else is special about the run.
+    #[must_use]
+    pub fn remarks(&self) -> String {
+        let by_hand = self.by_hand.then(|| "started by hand".to_owned());
+        let taken_over = self.taken_over_from.as_ref().map(|from| format!("taken over from {from}"));
+        let note = Some(self.note.clone()).filter(|note| !note.is_empty());
+        [by_hand, taken_over, note].into_iter().flatten().collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl TaskView {
+    pub fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
+        let Task { definition, paused, .. } = task;
+        let next_ms =
+            definition.schedule.next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms))).filter(|_| !paused);
+        let state = match &task.run {
+            Some(Run { current: Some(_), .. }) => "running",
+            Some(_) => "retrying",
+            None if task.requested_ms().is_some() || next_ms.is_some_and(|next_ms| next_ms <= now_ms) => "due",
+            None if *paused => "paused",
+            None => "idle",
+        };
+        let call = if may_operate { definition.call.as_deref() } else { definition.public_call() };
+        let each = if definition.on == On::Each { ", on each machine" } else { "" };
+        Self {
+            name: name.to_owned(),
+            definition: Document { call: call.map(str::to_owned), ..definition.document() },
+            schedule: format!("{}{each}", definition.schedule),
+            state: state.to_owned(),
+            paused: *paused,
+            next: next_ms.map(tick_text),
+            run: task.run.as_ref().map(RunView::of_run),
+            last: task.rows.all().last().map(|row| RunView::of_row(row, None)),
+        }
+    }
+
+    /// Who runs it, or did last.
+    #[must_use]
+    pub fn by(&self) -> Option<&str> {
+        self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
+    }
+}
+
+impl TaskService {
+    /// All tasks by name. Only operators see the query of a `call`.
+    #[must_use]
+    pub fn views(&self, may_operate: bool) -> Vec<TaskView> {
+        let (cluster, local, now_ms) = (self.shared.tasks(), self.local.tasks(), self.cluster.time_ms());
+        cluster
+            .all
+            .iter()
+            .map(|(name, task)| TaskView::new(name, local.all.get(name).unwrap_or(task), now_ms, may_operate))
+            .collect()
+    }
+
+    /// # Errors
+    /// There is no such task.
+    pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
+        Ok(TaskView::new(name, &self.known(name).await?, self.cluster.time_ms(), may_operate))
+    }
+
+    /// A task that is missing here may have been made at another node a moment ago.
+    pub(super) async fn known(&self, name: &str) -> Result<Task, NodeError> {
+        if !self.dispatcher_of(name).tasks().all.contains_key(name) {
+            let _no_leader = self.control.group.catch_up().await;
+        }
+        Ok(self.dispatcher_of(name).tasks().named(name)?.clone())
+    }
+
+    /// The programs that sent a heartbeat lately.
+    ///
+    /// # Errors
+    /// The control group has no leader.
+    pub async fn programs(&self) -> Result<Vec<ProgramView>, NodeError> {
+        let tasks = self.shared.tasks();
+        if !tasks.is_used() {
+            return Ok(Vec::new());
+        }
+        let response = self.ask_scheduler(&self.shared, TaskRequest::Programs).await?;
+        let TaskResponse::Programs(programs) = response else { return Err(super::no_scheduler()) };
+        let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
+            tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
+            state: if silent_ms < life.patience_ms { "up" } else { "silent" }.to_owned(),
+            patience: time::short_duration(life.patience_ms),
+            name: life.name,
+            node,
+            url,
+            silent_ms,
+        };
+        Ok(programs.into_iter().map(view).collect())
+    }
+}

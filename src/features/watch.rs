@@ -1,0 +1,169 @@
+//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a [`driver`] on this node
+//! while somebody here watches it. [`ringfort_proto::watch`] explains the promise.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use ringfort_base::id::BucketId;
+use ringfort_kv::Keys;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::watch::audience::Audience;
+use ringfort_runtime::admission::share::{Part, Pool, Share};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{draw, now_ms};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::{Runtime, worker};
+
+mod driver;
+pub mod event;
+mod relay;
+pub mod subscription;
+pub mod waiter;
+
+/// Buckets that the clients of one node watch. Each has a poll open at every owner.
+const WATCHED_BUCKETS_MAX: usize = 64;
+
+/// Tells this node's clients of changes anywhere in the cluster.
+pub struct Watches {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    stopping: Stopping,
+    buckets: Mutex<BTreeMap<BucketId, Arc<Watched>>>,
+    events: AtomicU64,
+    resets: AtomicU64,
+}
+
+/// One watched bucket.
+struct Watched {
+    /// Random: numbers of events mean something only within it.
+    id: u64,
+    bucket: BucketId,
+    clients: Mutex<Clients>,
+    /// It counts in the share of the caller that started it.
+    _started_by: Option<Part>,
+}
+
+#[derive(Default)]
+struct Clients {
+    audience: Audience<Arc<event::Change>, watch::Sender<()>>,
+    /// For each key that requests wait for: what the driver read of it last.
+    waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
+    /// When the last of those requests ended.
+    waited_ms: u64,
+}
+
+impl Watches {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            stopping: runtime.stopping.clone(),
+            buckets: Mutex::default(),
+            events: AtomicU64::new(0),
+            resets: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of a bucket that may be watched.
+    async fn resolve(&self, caller: &Caller, bucket: &str) -> Result<BucketId, NodeError> {
+        let id = self.control.view_with(bucket).await?.named(bucket)?.id;
+        Box::pin(self.control.require_level(caller, Level::ONE)).await?;
+        Ok(id)
+    }
+
+    /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch that is over.
+    fn join<T>(
+        self: &Arc<Self>,
+        bucket: BucketId,
+        share: Option<&Arc<Share>>,
+        add: impl FnOnce(&mut Clients) -> T,
+    ) -> Result<(Arc<Watched>, T), NodeError> {
+        let mut buckets = self.buckets.lock();
+        let is_new = !buckets.contains_key(&bucket);
+        let started_by = share.filter(|_| is_new).map(|share| share.take(Pool::Watches, 1)).transpose()?;
+        if is_new && buckets.len() >= WATCHED_BUCKETS_MAX {
+            let why = format!("clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most");
+            return Err(ringfort_proto::control::rejection::Reason::Full.because(why).into());
+        }
+        let watched = buckets.entry(bucket).or_insert_with(|| {
+            let watched = Arc::new(Watched { id: draw(), bucket, clients: Mutex::default(), _started_by: started_by });
+            let (watches, driven) = (Arc::clone(self), Arc::clone(&watched));
+            // After a panic it starts again, with a reset.
+            worker::keep("watch", move || driver::run(Arc::clone(&watches), Arc::clone(&driven)));
+            watched
+        });
+        let added = add(&mut watched.clients.lock());
+        Ok((Arc::clone(watched), added))
+    }
+
+    /// Ends the watch of a bucket that is gone, or that nobody has watched for a while.
+    fn try_to_end(&self, watched: &Watched, is_gone: bool) -> bool {
+        let (mut buckets, now_ms) = (self.buckets.lock(), now_ms());
+        let mut clients = watched.clients.lock();
+        clients.audience.tick(now_ms);
+        let is_idle = clients.audience.is_empty()
+            && clients.waiters.is_empty()
+            && now_ms >= clients.waited_ms + ringfort_proto::watch::audience::LINGER_MS;
+        if is_gone || is_idle {
+            buckets.remove(&watched.bucket);
+            // That closes every signal, which is how the clients hear of it.
+            *clients = Clients::default();
+        }
+        is_gone || is_idle
+    }
+
+    /// Returns when this node no longer serves a caller that waits: with an error if it has lost its access, without one if it
+    /// should go to another node.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`], [`NodeError::NotAMember`].
+    pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
+        let mut moved = self.control.moved();
+        loop {
+            self.control.recheck(caller)?;
+            if self.cluster.sends_away() {
+                return Ok(());
+            }
+            tokio::select! {
+                _never_closed = moved.changed() => {}
+                () = self.stopping.begun() => return Ok(()),
+            }
+        }
+    }
+}
+
+impl Subsystem for Watches {
+    fn gauges(&self) -> Vec<Gauge> {
+        let buckets = self.buckets.lock();
+        let sum =
+            |count: fn(&Clients) -> usize| buckets.values().map(|watched| count(&watched.clients.lock()) as u64).sum();
+        let gauge = |name, help, value| Gauge { name, help, value };
+        vec![
+            gauge("ringfort_watched_buckets", "Buckets that clients of this machine watch.", buckets.len() as u64),
+            gauge("ringfort_watchers", "Open streams of changes.", sum(|clients| clients.audience.clients())),
+            gauge(
+                "ringfort_long_polls",
+                "Waits for one key.",
+                sum(|clients| clients.waiters.values().map(watch::Sender::receiver_count).sum()),
+            ),
+            gauge("ringfort_watch_events_total", "Changes that were announced.", self.events.load(Ordering::Relaxed)),
+            gauge(
+                "ringfort_watch_resets_total",
+                "Resets of all watchers of a bucket.",
+                self.resets.load(Ordering::Relaxed),
+            ),
+        ]
+    }
+}

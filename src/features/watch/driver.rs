@@ -1,0 +1,143 @@
+//! Drives the [`Tracker`] of one watched bucket: it polls the owners, reads the reported keys and passes the events on.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::MissedTickBehavior;
+
+use super::event::Change;
+use super::{Watched, Watches};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::ring;
+use ringfort_proto::kv::causal::Context;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::watch::feed::{Cursor, Page};
+use ringfort_proto::watch::tracker::{Effect, TICK_MS, Tracker};
+use ringfort_runtime::cluster::view::{Waiting, now_ms};
+use ringfort_runtime::error::NodeError;
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+
+enum Ended {
+    Poll(NodeId, Option<Cursor>, Option<Page>),
+    Read(Blob, Result<Option<Arc<Object>>, NodeError>),
+}
+
+struct Driver {
+    watches: Arc<Watches>,
+    watched: Arc<Watched>,
+    tracker: Tracker,
+    /// The owners at which a poll is open.
+    polled: BTreeSet<NodeId>,
+    waits: FuturesUnordered<Waiting<Ended>>,
+}
+
+/// Runs until nobody watches the bucket, or it is gone.
+pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
+    let (mut moved, view) = (watches.control.moved(), watches.control.view());
+    let Some(known) = view.bucket(watched.bucket) else {
+        watches.try_to_end(&watched, true);
+        return;
+    };
+    let tracker = Tracker::new(watches.cluster.who.node, &view.state.layout, known.numbers, now_ms());
+    let mut driver = Driver { watches, watched, tracker, polled: BTreeSet::new(), waits: FuturesUnordered::new() };
+    let (mut ticks, stopping) = (tokio::time::interval(TICK), driver.watches.stopping.clone());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    drop(view);
+    while !stopping.has_begun() {
+        driver.perform();
+        tokio::select! {
+            biased;
+            Ok(()) = moved.changed() => {
+                let view = driver.watches.control.view();
+                let Some(known) = view.bucket(driver.watched.bucket) else { break };
+                driver.tracker.follow(&view.state.layout, known.numbers);
+            }
+            _ = ticks.tick() => {
+                if driver.watches.try_to_end(&driver.watched, false) {
+                    return;
+                }
+                driver.tracker.tick(now_ms());
+            }
+            Some(ended) = driver.waits.next() => driver.handle(ended),
+        }
+        // On a lone node every read is ready at once, and the clients' tasks need their turn.
+        tokio::task::consume_budget().await;
+    }
+    driver.watches.try_to_end(&driver.watched, true);
+}
+
+impl Driver {
+    fn perform(&mut self) {
+        let bucket = self.watched.bucket;
+        for (node, after) in self.tracker.owners().filter(|(node, _)| self.polled.insert(*node)) {
+            let keys = self.watches.keys.clone();
+            self.waits.push(Box::pin(async move {
+                let page = keys.changes_at(node, bucket, after).await;
+                if page.is_none() {
+                    tokio::time::sleep(TICK).await;
+                }
+                Ended::Poll(node, after, page)
+            }));
+        }
+        while let Some(effect) = self.tracker.poll_effect(now_ms()) {
+            let Effect::Read { key, reporter } = effect else {
+                self.reset();
+                continue;
+            };
+            let keys = self.watches.keys.clone();
+            self.waits.push(Box::pin(async move {
+                let read =
+                    async { keys.read_place(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter).await };
+                let found = read.await;
+                Ended::Read(key, found)
+            }));
+        }
+    }
+
+    fn reset(&mut self) {
+        self.watches.resets.fetch_add(1, Ordering::Relaxed);
+        let mut clients = self.watched.clients.lock();
+        clients.audience.reset(|signal| signal.send_replace(()));
+        clients.waiters.keys().for_each(|key| self.tracker.recheck(Blob(key.clone().into())));
+    }
+
+    fn handle(&mut self, ended: Ended) {
+        let (bucket, now_ms) = (self.watched.bucket, now_ms());
+        let mut clients = self.watched.clients.lock();
+        match ended {
+            Ended::Poll(node, after, page) => {
+                self.polled.remove(&node);
+                let wanted = |key: &[u8]| {
+                    (clients.audience.wants(key) || clients.waiters.contains_key(key))
+                        .then(|| ring::partition_of(bucket, key))
+                };
+                page.into_iter().for_each(|page| self.tracker.report(node, after, page, wanted, now_ms));
+            }
+            Ended::Read(key, Err(_)) => drop(self.tracker.read_ended(&key, None, now_ms)),
+            Ended::Read(key, Ok(found)) => {
+                let nothing = Context::new();
+                let is_news = self.tracker.read_ended(
+                    &key,
+                    Some(found.as_ref().map_or(&nothing, |object| &object.context)),
+                    now_ms,
+                );
+                if is_news && clients.audience.wants(&key.0) {
+                    let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
+                    let bytes = change.bytes_about();
+                    clients.audience.publish(&key.0, change, bytes, now_ms, |signal| signal.send_replace(()));
+                    self.watches.events.fetch_add(1, Ordering::Relaxed);
+                }
+                if let Some(waiters) = clients.waiters.get(&*key.0) {
+                    waiters.send_replace(found);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Lets another subsystem add its events to the streams of a bucket.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Watches;
+use super::event::Change;
+use ringfort_base::id::BucketId;
+use ringfort_runtime::cluster::view::now_ms;
+
+impl Watches {
+    /// Tells this node's watchers of a key, if it has any.
+    pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> Change) {
+        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
+        let audience = &mut watched.clients.lock().audience;
+        if audience.wants(key) {
+            let change = Arc::new(change());
+            let bytes = change.bytes_about();
+            audience.publish(key, change, bytes, now_ms(), |signal| signal.send_replace(()));
+            self.events.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Tells this node's watchers that they may have missed an event.
+    pub(crate) fn announce_reset(&self, bucket: BucketId) {
+        let Some(watched) = self.buckets.lock().get(&bucket).cloned() else { return };
+        watched.clients.lock().audience.reset(|signal| signal.send_replace(()));
+        self.resets.fetch_add(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,151 @@
+//! One client's stream of the changes under a prefix. It follows the bucket's name: after a removal or a restore it goes on
+//! with a reset.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::event::Change;
+use super::{Clients, Watched, Watches};
+use ringfort_base::id::BucketId;
+use ringfort_proto::watch::audience::Next;
+use ringfort_runtime::admission::share::Share;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+/// Where a client is in its stream. It means something only at the node that gave it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EventId {
+    watch: u64,
+    number: u64,
+}
+
+impl EventId {
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (watch, number) = text.split_once('-')?;
+        Some(Self { watch: u64::from_str_radix(watch, 16).ok()?, number: number.parse().ok()? })
+    }
+}
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}-{}", self.watch, self.number)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    Change(Arc<Change>),
+    /// Any key may have changed.
+    Reset,
+}
+
+pub struct Subscription {
+    watches: Arc<Watches>,
+    bucket: String,
+    prefix: Vec<u8>,
+    /// None while there is no such bucket.
+    joined: Option<(Arc<Watched>, watch::Receiver<()>)>,
+    seen: Option<u64>,
+    share: Option<Arc<Share>>,
+}
+
+impl Watches {
+    /// All changes of an internal bucket. It does not go on after that bucket's removal.
+    pub fn follow(self: &Arc<Self>, bucket: BucketId) -> Result<Subscription, NodeError> {
+        let mut subscription = Subscription {
+            watches: Arc::clone(self),
+            bucket: String::new(),
+            prefix: Vec::new(),
+            joined: None,
+            seen: None,
+            share: None,
+        };
+        subscription.join(bucket).map(|()| subscription)
+    }
+
+    /// The first event is a reset, unless the stream can go on behind `after`.
+    ///
+    /// # Errors
+    /// There is no such bucket, too many are watched, or an update is not finished.
+    pub async fn subscribe(
+        self: &Arc<Self>,
+        caller: &Caller,
+        bucket: &str,
+        prefix: Vec<u8>,
+        after: Option<EventId>,
+    ) -> Result<Subscription, NodeError> {
+        let id = self.resolve(caller, bucket).await?;
+        let mut subscription = Subscription {
+            watches: Arc::clone(self),
+            bucket: bucket.to_owned(),
+            prefix,
+            joined: None,
+            seen: None,
+            share: caller.share.clone(),
+        };
+        subscription.join(id)?;
+        let watch = subscription.id().watch;
+        subscription.seen = after.filter(|after| after.watch == watch).map(|after| after.number);
+        Ok(subscription)
+    }
+}
+
+impl Subscription {
+    fn join(&mut self, bucket: BucketId) -> Result<(), NodeError> {
+        let add = |clients: &mut Clients| clients.audience.join(&self.prefix).subscribe();
+        self.joined = Some(self.watches.join(bucket, self.share.as_ref(), add)?);
+        Ok(())
+    }
+
+    /// Of the last event.
+    #[must_use]
+    pub fn id(&self) -> EventId {
+        EventId { watch: self.joined.as_ref().map_or(0, |(watched, _)| watched.id), number: self.seen.unwrap_or(0) }
+    }
+
+    /// The next event, if it is there already.
+    pub fn ready(&mut self) -> Option<Event> {
+        let (watched, signal) = self.joined.as_mut()?;
+        signal.mark_unchanged();
+        let (number, event) = match watched.clients.lock().audience.next(&self.prefix, self.seen)? {
+            Next::Reset(number) => (number, Event::Reset),
+            Next::Event(number, change) => (number, Event::Change(change)),
+        };
+        self.seen = Some(number);
+        Some(event)
+    }
+
+    /// Waits for the next event. Dropping the future loses none.
+    pub async fn next(&mut self) -> Event {
+        loop {
+            if let Some(event) = self.ready() {
+                return event;
+            }
+            if let Some((_, signal)) = &mut self.joined {
+                if signal.changed().await.is_ok() {
+                    continue;
+                }
+                (self.joined, self.seen) = (None, None);
+                return Event::Reset;
+            }
+            let mut moved = self.watches.control.moved();
+            let bucket = self.watches.control.view().named(&self.bucket).map(|bucket| bucket.id);
+            if self.watches.stopping.has_begun() || bucket.and_then(|bucket| self.join(bucket)).is_err() {
+                // Too many watched buckets is no matter of the control state, so it also looks by the clock.
+                let _time_to_look = tokio::time::timeout(std::time::Duration::from_secs(1), moved.changed()).await;
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        if let Some((watched, _)) = &self.joined {
+            watched.clients.lock().audience.leave(&self.prefix, now_ms());
+        }
+    }
+}

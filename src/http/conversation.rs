@@ -1,0 +1,103 @@
+//! Answers the requests of one connection, whether hyper or the fast path has read them.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Request, Response, StatusCode, header};
+use axum::response::IntoResponse;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::answer::Answer;
+use crate::connection::OpenConnection;
+use crate::connections::ConnectionTable;
+use crate::peer::Peer;
+use crate::problem::Problem;
+use crate::served::Served;
+use crate::{answer, cors, tls};
+use ringfort_base::{pulse, time};
+use ringfort_runtime::worker;
+
+/// The last that a `Date` can name: its years have four digits.
+const DATE_MS_MAX: u64 = 253_402_300_799_999;
+
+/// What all requests of a connection have in common.
+pub(super) struct Conversation {
+    pub(super) served: Arc<Served>,
+    pub(super) connections: ConnectionTable,
+    pub(super) connection: Arc<OpenConnection>,
+    pub(super) peer: Peer,
+    /// As it was when the connection came.
+    pub(super) standstills: u64,
+}
+
+impl Conversation {
+    /// Answers one request. It counts as begun at once.
+    pub(super) fn answer(
+        &self,
+        mut request: Request<Body>,
+    ) -> impl Future<Output = io::Result<Response<Answer>>> + Send + use<> {
+        // It may have waited since before the process stood still; the owner waits as long as it takes.
+        let outdated = self.peer != Peer::Local && pulse::standstills() != self.standstills;
+        let (exchange, version, peer) = (self.connection.begin(), request.version(), self.peer);
+        request.extensions_mut().insert(peer);
+        let (served, connections) = (Arc::clone(&self.served), self.connections.clone());
+        async move {
+            if outdated {
+                return Err(io::Error::other("this process stood still; its connections of before are dropped"));
+            }
+            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
+            // Boxed, as its state is large and would be moved from hand to hand.
+            let answering: BoxFuture<'_, _> = Box::pin(served.answer(request));
+            let response = answered(worker::named("request", answering)).await;
+            // This may replace the response with a 503, which needs the headers below too.
+            let mut response = answer::hand_over(&connections, exchange, version, response).await;
+            if let Some(origin) = origin {
+                cors::allow(response.headers_mut(), origin);
+            }
+            response.headers_mut().insert(header::DATE, date());
+            if peer.is_tls() && !peer.is_loopback() {
+                response.headers_mut().insert(header::STRICT_TRANSPORT_SECURITY, tls::STRICT_TRANSPORT);
+            }
+            Ok(response)
+        }
+    }
+}
+
+/// The present for `Date`. Hyper's own stands still after the clock was put back, until that is as late as before.
+fn date() -> HeaderValue {
+    thread_local! {
+        static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
+    }
+    let second = time::wall_ms().min(DATE_MS_MAX) / 1000;
+    LAST.with_borrow_mut(|(of, date)| {
+        if *of != second {
+            let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
+            (*of, *date) = (second, HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("")));
+        }
+        date.clone()
+    })
+}
+
+/// A panic in a request ends that one, and no other of its connection.
+async fn answered(answering: impl Future<Output = Result<Response<Body>, Infallible>>) -> Response<Body> {
+    match AssertUnwindSafe(answering).catch_unwind().await {
+        Ok(Ok(response)) => response,
+        Err(_panic) => {
+            let detail = "this node failed over the request, and reports why; whether anything was changed is not known; \
+                          a second try may succeed, best on another node";
+            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "panicked", detail).into_response()
+        }
+    }
+}
+
+/// Returns when a stop is asked for, or nobody can ask any more.
+pub(super) async fn asked_to_stop(stop: &mut watch::Receiver<bool>) {
+    let _nobody_left = stop.wait_for(|stop| *stop).await;
+}

@@ -1,0 +1,56 @@
+//! Joins the route sets into one router behind the gate.
+
+use std::convert::Infallible;
+
+use axum::extract::Request;
+use axum::response::Response;
+use axum::{Router, middleware};
+use tower_service::Service;
+
+use crate::gate;
+use crate::gate::Gate;
+use crate::route::{RouteSet, Table, router_of};
+use ringfort_node::Node;
+
+/// All that is served.
+#[derive(Clone)]
+pub struct Served {
+    router: Router,
+    /// None where there are no values to serve.
+    gate: Option<Gate>,
+}
+
+impl From<Router> for Served {
+    fn from(router: Router) -> Self {
+        Self { router, gate: None }
+    }
+}
+
+impl Served {
+    /// The node that serves values; the rescue console has none.
+    pub(super) fn node(&self) -> Option<&Node> {
+        self.gate.as_ref().map(|gate| &gate.node)
+    }
+
+    /// Answers a request.
+    ///
+    /// # Errors
+    /// Never.
+    pub async fn answer(&self, request: Request) -> Result<Response, Infallible> {
+        let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
+        match direct {
+            Some((gate, (row, answer))) => Ok(gate.pass_directly(row, request, answer).await),
+            None => Box::pin(self.router.clone().call(request)).await,
+        }
+    }
+}
+
+/// All route sets behind the gate.
+pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
+    let gate = Gate { node: node.clone(), table: Table::of(&sets) };
+    let router =
+        sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
+    let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
+    let router = router.merge(Router::new().fallback(gate::not_here).with_state(gate.clone()));
+    Served { router, gate: Some(gate) }
+}

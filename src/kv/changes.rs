@@ -1,0 +1,61 @@
+//! Answers the polls of nodes that watch a bucket, and sends this node's own.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::Keys;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::message::{Request, RequestFrame, Response, Why};
+use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
+use ringfort_runtime::cluster::view::Lane;
+use ringfort_store::partition::feeds::Polled;
+
+const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
+
+impl Keys {
+    /// The keys that became durable here behind a position. None where this node cannot say.
+    async fn changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
+        let poll = || self.0.store.feeds().poll(bucket, poller, after).filter(|_| self.0.cluster.is_serving());
+        let mut polled = poll()?;
+        if polled.keys.is_empty() && !polled.has_gap {
+            let _nothing_came = timeout(POLL_WAIT, polled.more.changed()).await;
+            polled = poll()?;
+        }
+        let Polled { keys, next, has_gap, .. } = polled;
+        let is_strong = self.view().bucket(bucket)?.kind.is_strong();
+        let mut page = Page { changes: Vec::with_capacity(keys.len()), next, has_gap, layout: 0 };
+        for key in keys {
+            let Ok(name) = Key::new(key.0.to_vec()) else { continue };
+            match self.0.store.read(&IndexKey::new(bucket, &name)) {
+                Ok(Some(held)) if is_strong => page.changes.extend(cell::report(&held).map(|context| (key, context))),
+                Ok(held) => page.add(key, held.map(|held| held.context.clone())),
+                // The other owners report the same write.
+                Err(_damaged) => {}
+            }
+        }
+        Some(Page { layout: self.view().state.layout.version, ..page })
+    }
+
+    pub async fn tell_changes(&self, poller: NodeId, bucket: BucketId, after: Option<Cursor>) -> Response {
+        self.changes(poller, bucket, after)
+            .await
+            .map_or(Response::Refused(Why::NotYet), |page| Response::Changes(Box::new(page)))
+    }
+
+    /// Polls any node, also this one.
+    pub async fn changes_at(&self, node: NodeId, bucket: BucketId, after: Option<Cursor>) -> Option<Page> {
+        if node == self.me() {
+            return self.changes(node, bucket, after).await;
+        }
+        let (request, left_ms) = (Request::Changes { bucket, after }, time::millis(ANSWER_BUDGET));
+        let (view, steady_ms, stamp) = (self.view().index, time::steady_ms().0, self.0.cluster.stamp());
+        let body = RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp, request }.encode();
+        let answer = self.0.cluster.ask(node, Lane::Requests, body, POLL_WAIT + ANSWER_BUDGET).await.ok()?;
+        if let Response::Changes(page) = answer.response { Some(*page) } else { None }
+    }
+}

@@ -1,0 +1,95 @@
+//! Requests of devices, over the owners of a key: the cores of `proto::kv::quorum` and `proto::kv::forward`, driven by
+//! tasks. Here is what they have in common; [`write`] mints, [`read`] reads, [`forward`] hands a write to an owner.
+
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::causal::Context;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Stamp, Update};
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::message::{Ended, Failure};
+use ringfort_runtime::cluster::view::{View, now_ms, rule};
+use ringfort_runtime::error::NodeError;
+
+pub mod absorb;
+pub mod answered;
+mod batch;
+pub(crate) mod batcher;
+pub mod forward;
+pub mod read;
+pub mod timer;
+pub mod write;
+
+/// A write as it was asked for.
+#[derive(Debug, Clone)]
+pub struct WriteRequest {
+    pub place: IndexKey,
+    pub update: Update,
+    /// `?w=`, checked.
+    pub w: Option<u8>,
+    /// By the clock of the cores.
+    pub deadline_ms: u64,
+    /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
+    pub(crate) may_repeat: bool,
+}
+
+impl WriteRequest {
+    /// With the whole time that a request may take.
+    pub fn new(place: IndexKey, update: Update, w: Option<u8>) -> Self {
+        Self { place, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
+    }
+}
+
+/// A write that is on enough disks.
+#[derive(Debug, Clone)]
+pub struct Done {
+    pub context: Context,
+    pub stamp: Stamp,
+    pub acked_by: Vec<NodeId>,
+}
+
+/// What a write to this place needs, with more owners where the client wants more.
+fn write_rules(view: &View, place: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
+    let known = view.bucket(place.bucket())?;
+    let raised = |quorum: Quorum| {
+        let need = quorum.need.max(w.map_or(0, usize::from)).min(quorum.owners.len());
+        Quorum { need, ..quorum }
+    };
+    Some(view.assignment(place.partition()).writes(known.numbers).map(rule).map(raised).collect())
+}
+
+/// The bucket went in between.
+pub fn bucket_gone(place: &IndexKey) -> NodeError {
+    NodeError::NoSuchBucket { name: format!("number {}", place.bucket().0) }
+}
+
+/// How a write ended, for the node that forwarded it.
+pub fn ended(result: Result<Done, NodeError>) -> Ended {
+    match result {
+        Ok(Done { context, stamp, acked_by }) => Ended::Ok { context, stamp, acked_by },
+        Err(NodeError::OutcomeUnknown { acked_by }) => Ended::Unknown { acked_by },
+        Err(NodeError::Unknown) => Ended::Unknown { acked_by: Vec::new() },
+        Err(error) => Ended::Failed(failure(error)),
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "whatever else it is: nothing was stored, and another try may go well"
+)]
+fn failure(error: NodeError) -> Failure {
+    let small = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+    match error {
+        NodeError::Refused(refusal) => Failure::Refused(refusal),
+        NodeError::DiskFull { reserve_mib } => Failure::DiskFull { reserve_mib },
+        NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => Failure::DiskFull { reserve_mib: 0 },
+        NodeError::TooLarge { len } => Failure::TooLarge { len: len as u64 },
+        NodeError::LogFull => Failure::LogFull,
+        NodeError::Corrupt { detail } => Failure::Corrupt(detail),
+        NodeError::TooFewOwners { answered, need } => {
+            Failure::NoQuorum { answered: small(answered), need: small(need) }
+        }
+        _ => Failure::Busy,
+    }
+}

@@ -1,0 +1,235 @@
+//! Drives the writes that begin at the same moment as one batch: one task, one timer, and one message to each owner. Each write
+//! keeps its own quorum core, and its client gets the answer as soon as that core has it.
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use std::ops::Range;
+
+use crate::Keys;
+use crate::coordinator::batcher::Turn;
+use crate::coordinator::timer::Timer;
+use crate::coordinator::write::{Event, Run, Step};
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::quorum::Owners;
+use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
+use ringfort_runtime::worker;
+use ringfort_store::partition::Pending;
+
+/// Bytes of objects in one message of a batch of writes. A larger object goes alone.
+const WRITE_BATCH_BYTES: usize = 128 * 1024;
+
+impl Keys {
+    /// Drives a write to its end, also past its answer and when its client has gone.
+    pub(super) fn replicate(&self, run: Run) {
+        let Some(claim) = self.0.batcher.push(run) else { return };
+        let kv = self.clone();
+        worker::spawn("write", async move {
+            let (writes, turn) = claim.start().await;
+            Batch { kv, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+        });
+    }
+}
+
+struct Batch {
+    kv: Keys,
+    writes: Vec<Run>,
+    /// Each yields events for some writes, by their index.
+    waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
+    /// An owner runs a release without [`Request::Merges`].
+    sends_singly: bool,
+}
+
+/// Objects that go to the same owners.
+struct Message {
+    to: Owners,
+    merges: Vec<Merge>,
+    /// Index, epoch and round of each write, and the positions of its merges: perhaps a log entry, and then its value.
+    writes: Vec<(usize, u64, u32, Range<usize>)>,
+    bytes: usize,
+}
+
+impl Batch {
+    async fn run(mut self, mut turn: Turn) {
+        let (mut moved, mut timer) = (self.kv.0.control.moved(), Timer::default());
+        let mut events = Vec::new();
+        self.perform();
+        loop {
+            self.handle(std::mem::take(&mut events));
+            self.perform();
+            if self.writes.iter().all(Run::is_answered) {
+                drop(turn.take());
+            }
+            let Some(until_ms) = self.writes.iter().filter_map(Run::wakes_at_ms).min() else { return };
+            tokio::select! {
+                biased;
+                Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,
+                Ok(()) = moved.changed() => {}
+                () = timer.until(until_ms) => events.extend((0..self.writes.len()).map(|at| (at, Event::Timer))),
+            }
+        }
+    }
+
+    fn handle(&mut self, events: Vec<(usize, Event)>) {
+        // The view comes first: no answer counts under rules that this node knows to be over.
+        let (view, now_ms) = (self.kv.view(), now_ms());
+        self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
+        for (at, event) in events {
+            self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
+            if let Some(run) = self.writes.get_mut(at) {
+                run.handle(&self.kv, event, now_ms);
+            }
+        }
+    }
+
+    /// Starts what the writes need next.
+    fn perform(&mut self) {
+        let (mut messages, mut syncs) = (Vec::new(), Vec::new());
+        let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
+        for (at, run) in self.writes.iter_mut().enumerate() {
+            run.perform(&self.kv, &mut |step| match step {
+                Step::Send { to, merge, entry, round } => pack(&mut messages, room, to, (entry, merge), (at, round)),
+                Step::Sync { pending, round, nth } => syncs.push((at, round, nth, pending)),
+                Step::Reach { view, until_ms } => {
+                    let kv = self.kv.clone();
+                    self.waits.push(Box::pin(async move {
+                        kv.0.control.reach(view, until_ms).await;
+                        Vec::new()
+                    }));
+                }
+            });
+        }
+        messages.into_iter().for_each(|message| self.send(message));
+        if !syncs.is_empty() {
+            self.waits.push(Box::pin(synced(syncs)));
+        }
+    }
+
+    fn send(&self, Message { to, merges, writes, .. }: Message) {
+        let count = merges.len();
+        let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
+            Ok([Merge { place, object, epoch, floor }]) => (epoch, floor, Request::Merge { place, object, round: 0 }),
+            Err(merges) => (0, 0, Request::Merges(merges)),
+        };
+        let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.kv.0.cluster.stamp());
+        let view = self.kv.view().index;
+        let body = RequestFrame { epoch, view, steady_ms, left_ms, floor, stamp, request }.encode();
+        for from in to {
+            let (answer, writes) = (self.kv.0.cluster.ask(from, Lane::Requests, &body, ANSWER_BUDGET), writes.clone());
+            self.waits.push(Box::pin(async move {
+                let answer = answer.await.ok();
+                let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
+                    let of = |nth| answer.as_ref().map_or(Some(Merged::Refused), |answer| outcome(answer, nth, count));
+                    let value = merges.next_back().and_then(of);
+                    let merged = merges.map(of).find(|entry| !matches!(entry, Some(Merged::Held(_)))).unwrap_or(value);
+                    let view = answer.as_ref().map_or(0, |answer| answer.view);
+                    (at, Event::Owner { from, epoch, round, view, merged })
+                };
+                writes.into_iter().map(event).collect()
+            }));
+        }
+    }
+}
+
+/// Adds a merge to a message for the same owners that stays within `room` bytes, or else to a new one.
+fn pack(
+    messages: &mut Vec<Message>,
+    room: usize,
+    mut to: Owners,
+    (entry, merge): (Option<Box<Merge>>, Merge),
+    (at, round): (usize, u32),
+) {
+    to.sort_unstable();
+    let (bytes, epoch) = (merge.bytes_about() + entry.as_ref().map_or(0, |entry| entry.bytes_about()), merge.epoch);
+    let add = |message: &mut Message| {
+        let first = message.merges.len();
+        message.merges.extend(entry.map(|entry| *entry));
+        message.merges.push(merge);
+        message.writes.push((at, epoch, round, first..message.merges.len()));
+        message.bytes += bytes;
+    };
+    match messages.iter_mut().rfind(|message| message.bytes + bytes <= room && message.to == to) {
+        Some(message) => add(message),
+        None => add(messages.push_mut(Message { to, merges: Vec::new(), writes: Vec::new(), bytes: 0 })),
+    }
+}
+
+/// What an answer to `count` merges says of one of them; `None` where the owner could not read the message.
+fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Option<Merged> {
+    match (&answer.response, count) {
+        (Response::Merged(all), _) => Some(all.get(nth).copied().unwrap_or(Merged::Refused)),
+        (_, 2..) => None,
+        (Response::Held { top, .. }, _) => Some(Merged::Held(*top)),
+        (Response::Refused(Why::Stale), _) => Some(Merged::Stale),
+        (Response::Refused(Why::BelowFloor), _) => Some(Merged::BelowFloor(answer.floor)),
+        _ => Some(Merged::Refused),
+    }
+}
+
+/// Waits for this node's journal. The newest record goes first, so that the task wakes once.
+async fn synced(syncs: Vec<(usize, u32, u32, Option<Pending>)>) -> Vec<(usize, Event)> {
+    let mut events = Vec::with_capacity(syncs.len());
+    for (at, round, nth, pending) in syncs.into_iter().rev() {
+        let is_durable = match pending {
+            Some(pending) => pending.durable().await.is_ok(),
+            None => true,
+        };
+        events.push((at, Event::Journal { round, nth, is_durable }));
+    }
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringfort_base::id::{BucketId, NodeId};
+    use ringfort_proto::kv::key::{IndexKey, Key};
+    use ringfort_proto::kv::object::Object;
+    use ringfort_proto::message::{Sealed, WireKey};
+
+    /// The writes in each message, where a message has room for so many merges.
+    fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
+        let place = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
+        let merge =
+            Merge { place: WireKey::from(&place), object: Sealed::of(&place, &Object::default()), epoch: 1, floor: 0 };
+        let mut messages = Vec::new();
+        for (at, to) in owners.iter().enumerate() {
+            pack(
+                &mut messages,
+                room * merge.bytes_about(),
+                Owners::from_slice(&to.map(NodeId)),
+                (None, merge.clone()),
+                (at, 0),
+            );
+        }
+        messages.iter().map(|message| message.writes.iter().map(|write| write.0).collect()).collect()
+    }
+
+    #[test]
+    fn merges_for_the_same_owners_share_a_message_while_it_has_room() {
+        let owners = [[2, 3], [2, 4], [3, 2], [2, 3]];
+        assert_eq!(packed(2, &owners), [vec![0, 2], vec![1], vec![3]]);
+        assert_eq!(packed(0, &owners), [[0], [1], [2], [3]]);
+    }
+
+    #[test]
+    fn each_write_gets_its_own_outcome_and_an_older_release_is_asked_again() {
+        let frame = |response| ResponseFrame {
+            view: 1,
+            steady_ms: 0,
+            standing: None,
+            floor: 7,
+            purged: None,
+            stamp: 0,
+            response,
+        };
+        let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
+        let outcomes = [0, 1, 2].map(|nth| outcome(&short, nth, 3));
+        assert_eq!(outcomes, [Merged::Stale, Merged::Held(None), Merged::Refused].map(Some));
+        assert_eq!(outcome(&frame(Response::Refused(Why::NotYet)), 0, 3), None);
+        for single in [Merged::Held(None), Merged::Stale, Merged::BelowFloor(7), Merged::Refused] {
+            assert_eq!(outcome(&frame(single.response(0)), 0, 1), Some(single));
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! A read over the owners of a key. The task that serves the request drives it up to the answer; what is left, the repair
+//! of owners that are behind, goes on without it.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+use crate::Keys;
+use crate::coordinator::bucket_gone;
+use crate::coordinator::timer::Timer;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::quorum::fanout::Fanout;
+use ringfort_proto::kv::quorum::read;
+use ringfort_proto::kv::quorum::read::Read;
+use ringfort_proto::message::{Request, Response, Sealed, Why, WireKey};
+use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::StoreError;
+
+/// How many owners a client wants to hear.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Level {
+    /// `?r=`, checked.
+    pub r: Option<u8>,
+    pub all: bool,
+    /// An owner whose copy the answer must include.
+    pub(crate) including: Option<NodeId>,
+}
+
+impl Keys {
+    /// What enough owners hold, merged.
+    ///
+    /// # Errors
+    /// [`NodeError::TooFewOwners`] and others.
+    pub(crate) async fn read_object(
+        &self,
+        place: &IndexKey,
+        level: Level,
+        deadline_ms: u64,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
+        let mut run = Run::begin(self.clone(), place.clone(), level, deadline_ms)?;
+        let answer = run.answer().await?;
+        if run.core.poll_timeout().is_some() {
+            worker::spawn("read repair", run.repair());
+        }
+        match answer {
+            read::Answer::Found(found) => Ok(found),
+            read::Answer::NoQuorum { answered, need } => Err(NodeError::TooFewOwners { answered, need }),
+            read::Answer::NotSettled => Err(NodeError::NotSettled),
+        }
+    }
+
+    /// What one synced owner holds, the nearest that answers.
+    ///
+    /// # Errors
+    /// [`NodeError::TooFewOwners`] and others.
+    pub(crate) async fn read_one(&self, place: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
+        let view = self.view();
+        let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
+        let assignment = view.assignment(place.partition());
+        for owner in self.0.cluster.nearest(rule(assignment.reads(known.numbers)).owners) {
+            if owner == self.me() {
+                match self.0.store.read(place) {
+                    Ok(found) if self.0.cluster.is_serving() => return Ok(found),
+                    Ok(_) | Err(_) => continue,
+                }
+            }
+            let left_ms = deadline_ms.saturating_sub(now_ms());
+            let body =
+                self.question(&view, place.partition(), left_ms, Request::Object { place: WireKey::from(place) });
+            let Ok(answer) = self.0.cluster.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
+            let Response::Object(held) = answer.response else { continue };
+            let Some(sealed) = held else { return Ok(None) };
+            if let Ok(object) = sealed.open(place) {
+                return Ok(Some(Arc::new(object)));
+            }
+        }
+        Err(NodeError::TooFewOwners { answered: 0, need: 1 })
+    }
+}
+
+enum OwnerAnswer {
+    Owner(NodeId, read::Input),
+    /// An owner's view has come so far, and by it the read is of an older epoch.
+    Stale(NodeId, u64),
+}
+
+struct Run {
+    kv: Keys,
+    place: IndexKey,
+    level: Level,
+    deadline_ms: u64,
+    known: Known,
+    view: Arc<View>,
+    /// The partition's floor before anybody was asked.
+    floor: u64,
+    core: Read,
+    /// All owners were asked and the client still waits: whoever answers now is among the fastest.
+    is_race: bool,
+    /// How far the view of an owner has come that refused it.
+    ahead: u64,
+    waits: FuturesUnordered<Waiting<OwnerAnswer>>,
+    timer: Timer,
+}
+
+fn core_of(kv: &Keys, view: &View, place: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
+    let known = view.bucket(place.bucket())?;
+    let assignment = view.assignment(place.partition());
+    let mut read = rule(assignment.reads(known.numbers));
+    let now_ms = now_ms();
+    let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
+    read.owners = kv.0.cluster.nearest(read.owners);
+    let included = level.including.filter(|owner| read.owners.contains(owner));
+    read.owners.sort_by_key(|owner| Some(*owner) != included);
+    let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
+    read.need = read.need.max(more);
+    let settle = assignment.settles(known.numbers).map(rule).collect();
+    let core = Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms);
+    Some((known, fanout, included.into_iter().fold(core, Read::including)))
+}
+
+impl Run {
+    fn begin(kv: Keys, place: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
+        let view = kv.view();
+        let (known, fanout, core) =
+            core_of(&kv, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
+        let (waits, floor) = (FuturesUnordered::new(), kv.0.store.floor(place.partition()));
+        Ok(Self {
+            kv,
+            place,
+            level,
+            deadline_ms,
+            known,
+            view,
+            floor,
+            core,
+            is_race: fanout == Fanout::All && level.including.is_none(),
+            ahead: 0,
+            waits,
+            timer: Timer::default(),
+        })
+    }
+
+    /// Up to the answer.
+    async fn answer(&mut self) -> Result<read::Answer, NodeError> {
+        loop {
+            while let Some(effect) = self.core.poll_effect() {
+                match effect {
+                    read::Effect::Answer(answer) => return Ok(answer),
+                    read::Effect::Refresh => Box::pin(self.begin_again()).await?,
+                    read::Effect::AskObject { to } => self.ask_object(to),
+                    read::Effect::AskDigest { to } => self.ask_digest(to),
+                    read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),
+                }
+            }
+            // A core without an answer waits for something.
+            let Some(until_ms) = self.core.poll_timeout() else { return Err(NodeError::NotSettled) };
+            self.wait(until_ms).await;
+        }
+    }
+
+    async fn repair(mut self) {
+        self.is_race = false;
+        loop {
+            while let Some(effect) = self.core.poll_effect() {
+                match effect {
+                    read::Effect::Answer(_) | read::Effect::Refresh => {}
+                    read::Effect::AskObject { to } => self.ask_object(to),
+                    read::Effect::AskDigest { to } => self.ask_digest(to),
+                    read::Effect::WriteBack { to, object, round } => self.write_back(to, &object, round),
+                }
+            }
+            let Some(until_ms) = self.core.poll_timeout() else { break };
+            self.wait(until_ms).await;
+        }
+    }
+
+    async fn begin_again(&mut self) -> Result<(), NodeError> {
+        self.kv.0.control.reach(self.ahead, self.deadline_ms).await;
+        let fresh = Self::begin(self.kv.clone(), self.place.clone(), self.level, self.deadline_ms)?;
+        *self = fresh;
+        Ok(())
+    }
+
+    async fn wait(&mut self, until_ms: u64) {
+        tokio::select! {
+            biased;
+            Some(heard) = self.waits.next(), if !self.waits.is_empty() => match heard {
+                OwnerAnswer::Owner(from, input) => {
+                    if self.is_race && input != read::Input::Refused {
+                        self.kv.0.read_sampler.lock().was_fast(from);
+                    }
+                    self.core.handle(from, input, now_ms());
+                }
+                OwnerAnswer::Stale(from, view) => {
+                    self.ahead = self.ahead.max(view);
+                    self.core.handle(from, read::Input::Stale, now_ms());
+                }
+            },
+            () = self.timer.until(until_ms) => self.core.handle_timeout(now_ms()),
+        }
+    }
+
+    fn ask_object(&mut self, to: NodeId) {
+        if self.is_me(to) {
+            return self.look_here(to, read::Input::Object);
+        }
+        self.ask(to, Request::Object { place: WireKey::from(&self.place) });
+    }
+
+    fn ask_digest(&mut self, to: NodeId) {
+        if self.is_me(to) {
+            let digest = |object: Option<Arc<Object>>| object.map(|object| object.context.clone());
+            return self.look_here(to, |object| read::Input::Digest(digest(object)));
+        }
+        self.ask(to, Request::Digest { place: WireKey::from(&self.place) });
+    }
+
+    fn write_back(&mut self, to: NodeId, object: &Object, round: u32) {
+        if self.is_me(to) {
+            return self.merge_here(to, object, round);
+        }
+        let object = Sealed::of(&self.place, object);
+        self.ask(to, Request::Merge { place: WireKey::from(&self.place), object, round });
+    }
+
+    fn is_me(&self, node: NodeId) -> bool {
+        node == self.kv.me()
+    }
+
+    fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
+        let (now, partition) = (self.kv.view(), self.place.partition());
+        let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
+            read::Input::Stale
+        } else if self.kv.0.cluster.is_serving() {
+            // A damaged object is not served; others have it.
+            self.kv.0.store.read(&self.place).map_or(read::Input::Refused, say)
+        } else {
+            read::Input::Refused
+        };
+        self.core.handle(me, input, now_ms());
+    }
+
+    fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
+        let merged = self.kv.0.store.merge(&self.place, object, self.known.kind, self.floor);
+        let (kv, partition) = (self.kv.clone(), self.place.partition());
+        let epoch = self.view.assignment(partition).epoch;
+        self.waits.push(Box::pin(async move {
+            let durable = match merged {
+                Ok(Some(pending)) => pending.durable().await.is_ok(),
+                Ok(None) => true,
+                Err(StoreError::BelowFloor) => return OwnerAnswer::Stale(me, kv.view().index),
+                Err(_) => false,
+            };
+            // As for any other owner: what came too late for the partition's new owners does not count.
+            let now = kv.view();
+            if now.assignment(partition).epoch != epoch {
+                return OwnerAnswer::Stale(me, now.index);
+            }
+            OwnerAnswer::Owner(me, if durable { read::Input::Held { round } } else { read::Input::Refused })
+        }));
+    }
+
+    fn ask(&mut self, to: NodeId, request: Request) {
+        let left_ms = self.deadline_ms.saturating_sub(now_ms());
+        let body = self.kv.0.cluster.question_at(&self.view, self.place.partition(), self.floor, left_ms, request);
+        let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
+        let (place, kv) = (self.place.clone(), self.kv.clone());
+        self.waits.push(Box::pin(async move {
+            let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
+            let input = match answer.response {
+                Response::Held { round, .. } => read::Input::Held { round },
+                Response::Digest(context) => read::Input::Digest(context),
+                Response::Object(None) => read::Input::Object(None),
+                Response::Object(Some(sealed)) => match sealed.open(&place) {
+                    Ok(mut object) => {
+                        object.rebase(answer.steady_ms, now_ms());
+                        read::Input::Object(Some(Arc::new(object)))
+                    }
+                    Err(_damaged) => read::Input::Refused,
+                },
+                Response::Refused(Why::Stale) => return OwnerAnswer::Stale(to, answer.view),
+                Response::Refused(Why::BelowFloor) => {
+                    // Read once more, from the same rules.
+                    kv.0.store.raise_floor(place.partition(), answer.floor);
+                    return OwnerAnswer::Stale(to, answer.view);
+                }
+                Response::Refused(_) | Response::Received => read::Input::Refused,
+                Response::Objects { .. } | Response::Digests { .. } => read::Input::Refused,
+                Response::Where(_) | Response::Rows { .. } | Response::Roots(_) | Response::Leaves(_) => {
+                    read::Input::Refused
+                }
+                Response::Remembered(_)
+                | Response::Agreed(_)
+                | Response::Removed
+                | Response::Diagnosis(_)
+                | Response::Merged(_)
+                | Response::Changes(_)
+                | Response::Lease(_)
+                | Response::Sink(_)
+                | Response::Votes(_)
+                | Response::Decided(_)
+                | Response::Index(_)
+                | Response::Task(_) => read::Input::Refused,
+            };
+            OwnerAnswer::Owner(to, input)
+        }));
+    }
+}

@@ -1,0 +1,369 @@
+//! A write that this node coordinates. It first fetches any version that the client has read and this node lacks, then creates
+//! the new version, sends it to all owners at once, and answers when enough of them hold it. [`batch`](super::batch) carries
+//! the messages.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use crate::Keys;
+use crate::coordinator::read::Level;
+use crate::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
+use crate::maps::OPTIONAL_QUORUM_MS;
+use crate::mint::{Minted, Rule, Version};
+use ringfort_base::id::NodeId;
+use ringfort_base::pulse;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
+use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::quorum::{Owners, write};
+use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
+use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::error::NodeError;
+use ringfort_store::partition::{Pending, StoreError};
+
+/// The answer to a write that is under way.
+pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
+
+impl Keys {
+    /// Writes as an owner.
+    ///
+    /// # Errors
+    /// [`NodeError`]; [`NodeError::OutcomeUnknown`] where too few owners said in time that they hold it.
+    pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
+        self.bring_what_was_seen(&wanted).await?;
+        self.start_write(wanted)?.await.unwrap_or(Err(NodeError::Unknown))
+    }
+
+    /// Mints the version and starts to replicate it. This node must hold what the write replaces.
+    pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
+        let (view, floor) = (self.view(), self.0.store.floor(wanted.place.partition()));
+        let Minted { version, pending } = self.mint(&view, &wanted.place, &wanted.update, Rule::Always)?;
+        let version = version.ok_or(NodeError::Unknown)?;
+        let (tell, told) = oneshot::channel();
+        if version.is_repeat
+            && let Some(done) = self.0.answered.find((wanted.place.bucket(), wanted.update.op))
+        {
+            let _receiver_is_here = tell.send(Ok(done));
+        } else {
+            self.replicate(Run::begin(self, view, wanted, version, floor, pending, tell)?);
+        }
+        Ok(told)
+    }
+
+    /// What is to be replaced has to be here first: what the client has seen, which might be here under another dot, or what
+    /// the cluster has now where the client names no read. In an `lww` bucket the stamp decides; but whether a named
+    /// operation was done before is only known for certain with the others. And a condition is judged by what enough owners
+    /// hold.
+    async fn bring_what_was_seen(&self, wanted: &WriteRequest) -> Result<(), NodeError> {
+        let (place, update) = (&wanted.place, &wanted.update);
+        let (misses_seen, names_nothing) = match &update.basis {
+            Basis::Read(Some(seen)) => {
+                let here = self.0.store.newest(place)?;
+                (here.is_none_or(|here| !here.context.includes(seen)), false)
+            }
+            Basis::Read(None) | Basis::Current => (false, true),
+        };
+        let is_needed = misses_seen || update.condition != Condition::None;
+        let is_wanted = match update.kind {
+            Kind::Siblings => names_nothing,
+            Kind::Map => true,
+            Kind::Lww | Kind::Strong | Kind::Register => update.keyed,
+        };
+        if !is_needed && !is_wanted {
+            return Ok(());
+        }
+        // Where a write to a map needs as many owners as a read, a minority refuses it here, before it has any effect.
+        let numbers =
+            self.view().bucket(place.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
+        let (is_needed, deadline_ms) = match numbers {
+            None => (is_needed, wanted.deadline_ms),
+            Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline_ms),
+            Some(_) if self.lacks_read_quorum(place) => return Ok(()),
+            Some(_) => (false, now_ms() + OPTIONAL_QUORUM_MS),
+        };
+        loop {
+            let floor = self.0.store.floor(place.partition());
+            let found = match Box::pin(self.read_object(place, Level::default(), deadline_ms)).await {
+                // A bucket may need fewer owners for a write than for a read. What is not known here stays beside the new value.
+                Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
+                Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
+                found => found?,
+            };
+            let Some(object) = found else { return Ok(()) };
+            match self.0.store.merge(place, &object, wanted.update.kind, floor) {
+                // It was purged meanwhile, perhaps.
+                Err(StoreError::BelowFloor) => {}
+                merged => return Ok(merged.map(|_durable_with_the_write| ())?),
+            }
+        }
+    }
+}
+
+/// What a write needs from its batch.
+pub(super) enum Step {
+    Send {
+        to: Owners,
+        merge: Merge,
+        /// The log entry. An owner counts only if it holds this too.
+        entry: Option<Box<Merge>>,
+        round: u32,
+    },
+    /// Wait for this node's journal.
+    Sync {
+        pending: Option<Pending>,
+        round: u32,
+        /// How many entries the write has got for new sinks.
+        nth: u32,
+    },
+    /// An owner is ahead: wait until this node's view has come as far.
+    Reach { view: u64, until_ms: u64 },
+}
+
+/// What a batch reports to a write.
+#[derive(Clone, Copy)]
+pub(super) enum Event {
+    Journal {
+        round: u32,
+        nth: u32,
+        is_durable: bool,
+    },
+    /// An owner answers what was sent in that epoch and round.
+    Owner {
+        from: NodeId,
+        epoch: u64,
+        round: u32,
+        /// How far its view has come.
+        view: u64,
+        /// `None`: it could not read the message.
+        merged: Option<Merged>,
+    },
+    Timer,
+}
+
+/// One write under way.
+pub struct Run {
+    wanted: WriteRequest,
+    core: Write,
+    /// The view whose rules are counted: what is asked speaks of its epoch.
+    view: Arc<View>,
+    /// What was minted, of which all that is sent has heard.
+    version: Version,
+    /// The partition's floor before the object was read that is sent.
+    floor: u64,
+    /// How far the view of an owner has come that refused it.
+    ahead: u64,
+    /// The [`Step::Sync`] of the newest version, until the batch takes it.
+    sync: Option<Step>,
+    /// See [`Step::Sync`].
+    syncs: u32,
+    /// An owner that needs the object once more, as it stands here now.
+    again: Option<NodeId>,
+    /// The pauses of the process before the write began.
+    pauses: u64,
+    tell: Option<oneshot::Sender<Result<Done, NodeError>>>,
+}
+
+impl Run {
+    fn begin(
+        kv: &Keys,
+        view: Arc<View>,
+        wanted: WriteRequest,
+        version: Version,
+        floor: u64,
+        pending: Option<Pending>,
+        tell: oneshot::Sender<Result<Done, NodeError>>,
+    ) -> Result<Self, NodeError> {
+        let rules = write_rules(&view, &wanted.place, wanted.w).ok_or_else(|| bucket_gone(&wanted.place))?;
+        let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
+        let (me, deadline_ms) = (kv.me(), wanted.deadline_ms);
+        let core = Write::new(me, rules, Arc::clone(&version.object), wins, now_ms(), deadline_ms);
+        let sync = Some(Step::Sync { pending, round: core.round(), nth: 0 });
+        let (ahead, again, pauses, tell) = (0, None, pulse::standstills(), Some(tell));
+        Ok(Self { wanted, core, view, version, floor, ahead, sync, syncs: 0, again, pauses, tell })
+    }
+
+    pub(super) fn is_answered(&self) -> bool {
+        self.tell.is_none()
+    }
+
+    /// When it needs [`Event::Timer`]; `None` once it has ended.
+    pub(super) fn wakes_at_ms(&self) -> Option<u64> {
+        self.core.poll_timeout()
+    }
+
+    /// Takes one event. [`Run::perform`] must follow before the next one.
+    pub(super) fn handle(&mut self, kv: &Keys, event: Event, now_ms: u64) {
+        let (from, input) = match event {
+            _ if self.core.is_done() => return,
+            Event::Timer if self.wakes_at_ms() > Some(now_ms) => return,
+            Event::Timer => return self.core.handle_timeout(now_ms),
+            // The journal answers in order, so only its last answer covers the newest entry.
+            Event::Journal { is_durable: true, nth, .. } if nth != self.syncs => return,
+            Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => (kv.me(), write::Input::Refused),
+            Event::Journal { round, is_durable: true, .. } => (kv.me(), write::Input::Held { round, top: None }),
+            Event::Journal { .. } => (kv.me(), write::Input::Refused),
+            // The owner was asked again in the new epoch, and that answer counts.
+            Event::Owner { epoch, .. } if epoch != self.epoch() => return,
+            Event::Owner { from, round, view, merged, .. } => match merged {
+                Some(Merged::Held(top)) => (from, write::Input::Held { round, top }),
+                Some(Merged::Refused) => (from, write::Input::Refused),
+                Some(Merged::Stale) => {
+                    self.ahead = self.ahead.max(view);
+                    (from, write::Input::Stale)
+                }
+                Some(Merged::BelowFloor(floor)) => {
+                    kv.0.store.raise_floor(self.wanted.place.partition(), floor);
+                    self.again = Some(from);
+                    return;
+                }
+                None => {
+                    self.again = Some(from);
+                    return;
+                }
+            },
+        };
+        self.core.handle(from, input, now_ms);
+    }
+
+    fn is_durable_here(&self, kv: &Keys) -> bool {
+        kv.0.store.read(&self.wanted.place).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
+    }
+
+    /// The one whose rules are counted.
+    fn epoch(&self) -> u64 {
+        self.view.assignment(self.wanted.place.partition()).epoch
+    }
+
+    /// Performs the core's effects, and passes on those that wait for something.
+    pub(super) fn perform(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
+        self.perform_effects(kv, out);
+        // Only now: reading again moves the floor, which must fit each object that is sent.
+        if let Some(to) = self.again.take() {
+            match self.read_again(kv) {
+                Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
+                None => self.core.handle(to, write::Input::Refused, now_ms()),
+            }
+            self.perform_effects(kv, out);
+        }
+        self.sync.take().into_iter().for_each(out);
+    }
+
+    fn perform_effects(&mut self, kv: &Keys, out: &mut dyn FnMut(Step)) {
+        let mut next = self.core.poll_effect();
+        while let Some(effect) = next {
+            match effect {
+                write::Effect::Send { to, object, round } => {
+                    // The object is encoded once for all its owners.
+                    let mut owners = Owners::from_slice(&[to]);
+                    next = self.core.poll_effect();
+                    while let Some(write::Effect::Send { to, object: same, .. }) = &next
+                        && Arc::ptr_eq(same, &object)
+                    {
+                        owners.push(*to);
+                        next = self.core.poll_effect();
+                    }
+                    out(self.send(owners, &object, round));
+                    continue;
+                }
+                write::Effect::Hint { to } => {
+                    self.version.entry.iter().for_each(|entry| kv.0.cluster.missed(to, &entry.place));
+                    kv.0.cluster.missed(to, &self.wanted.place);
+                }
+                write::Effect::Remint { above } => self.remint(kv, above),
+                write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
+                write::Effect::Answer(answer) => self.answer(kv, answer),
+            }
+            next = self.core.poll_effect();
+        }
+    }
+
+    fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
+        let (epoch, floor) = (self.epoch(), self.floor);
+        let merge =
+            |place, object| Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor };
+        let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.place, &entry.object)));
+        Step::Send { to, merge: merge(&self.wanted.place, object), entry, round }
+    }
+
+    fn answer(&mut self, kv: &Keys, answer: write::Answer) {
+        let result = match answer {
+            write::Answer::Ok { acked_by } => {
+                let (update, context) = (&self.wanted.update, self.version.context.clone());
+                let done = Done { context, stamp: self.version.stamp, acked_by };
+                if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
+                    kv.0.answered.keep((self.wanted.place.bucket(), update.op), done.clone());
+                }
+                Ok(done)
+            }
+            write::Answer::Unknown { acked_by } => Err(NodeError::OutcomeUnknown { acked_by }),
+        };
+        if let Some(tell) = self.tell.take() {
+            let _client_gone = tell.send(result);
+        }
+    }
+
+    /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
+    /// own journal has refused the write.
+    fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
+        let (store, place) = (&kv.0.store, &self.wanted.place);
+        self.floor = store.floor(place.partition());
+        let newest = store.newest(place).ok().flatten();
+        newest.filter(|object| object.context.covers(self.version.dot))
+    }
+
+    /// A higher stamp stands elsewhere, perhaps of a write that ended before this one began: this one is minted above it. Not
+    /// where nobody waits for it any more: its client may have written again since.
+    fn remint(&mut self, kv: &Keys, above: Stamp) {
+        let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
+            || pulse::standstills() != self.pauses
+            || now_ms() >= self.wanted.deadline_ms;
+        // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
+        let owns = kv.owns(&self.wanted.place);
+        let WriteRequest { place, update, .. } = &self.wanted;
+        let floor = kv.0.store.floor(place.partition());
+        let rule = Rule::Above { stamp: above, repeats: self.version.is_repeat.then_some(self.version.dot) };
+        if !given_up
+            && owns
+            && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, place, update, rule)
+        {
+            self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), now_ms());
+            (self.version, self.floor) = (version, floor);
+            self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs });
+        } else {
+            self.core.handle(kv.me(), write::Input::Refused, now_ms());
+        }
+    }
+
+    /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so its entry must name that sink.
+    fn fit_entry(&mut self, kv: &Keys) {
+        let WriteRequest { place, update, .. } = &self.wanted;
+        let to = self.view.log_of(place.bucket());
+        if self.is_answered() || to == self.version.entry.as_ref().map(|entry| entry.to) {
+            return;
+        }
+        self.version.entry = None;
+        let Some(to) = to else { return };
+        self.core.await_own_journal();
+        self.syncs += 1;
+        match kv.log_again(to, place, update, &mut self.version) {
+            Ok(pending) => self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs }),
+            Err(_) => self.answer(kv, write::Answer::Unknown { acked_by: Vec::new() }),
+        }
+    }
+
+    /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
+    pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
+        if view.assignment(self.wanted.place.partition()).epoch != self.epoch()
+            && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
+        {
+            self.view = Arc::clone(view);
+            self.fit_entry(kv);
+            // New owners know no floor of before: they get what was read in their epoch. What the own journal refused
+            // nobody is sent any more.
+            if let Some(object) = self.read_again(kv) {
+                self.core.restart(rules, object, now_ms());
+            }
+        }
+    }
+}

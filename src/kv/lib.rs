@@ -1,0 +1,112 @@
+//! The key-value service stores values in buckets. [`Keys`] is its handle: `requests` takes reads and writes, `mint` makes
+//! each new version, and the `coordinator` asks the owners of a key. `replica` answers as an owner,
+//! and `strong` has the linearizable keys.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::coordinator::answered::Answered;
+use crate::coordinator::batcher::Batcher;
+use crate::requests::OpIds;
+use crate::strong::Strong;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::id::BucketId;
+use ringfort_base::id::NodeId;
+use ringfort_base::id::PartitionId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::quorum::fanout::Sampler;
+use ringfort_proto::message::Request;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_store::partition::open::DiskStore;
+
+mod changes;
+pub mod coordinator;
+pub mod entries;
+pub mod list;
+mod maps;
+pub mod mint;
+mod remove_bucket;
+pub mod replica;
+pub mod requests;
+pub mod row_write;
+pub mod strong;
+
+/// Reads, writes and lists keys anywhere in the cluster. Its clones are the same service.
+#[derive(Clone)]
+pub struct Keys(Arc<Inner>);
+
+struct Inner {
+    store: Arc<DiskStore>,
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    disk: Arc<DataDisk>,
+    permits: Arc<Permits>,
+    context_secret: Redacted<HmacKey>,
+    ops: OpIds,
+    entries: entries::Entries,
+    answered: Answered,
+    batcher: Batcher<coordinator::write::Run>,
+    read_sampler: Mutex<Sampler>,
+    strong: Arc<Strong>,
+}
+
+impl Keys {
+    pub fn new(runtime: &Runtime, context_secret: Redacted<HmacKey>) -> std::io::Result<Self> {
+        Ok(Self(Arc::new(Inner {
+            store: runtime.store.clone(),
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            disk: runtime.disk.clone(),
+            permits: runtime.permits.clone(),
+            context_secret,
+            ops: OpIds::new()?,
+            entries: entries::Entries::default(),
+            answered: Answered::default(),
+            batcher: Batcher::default(),
+            read_sampler: Mutex::default(),
+            strong: Arc::new(Strong::new(runtime)),
+        })))
+    }
+
+    fn me(&self) -> NodeId {
+        self.0.cluster.who.node
+    }
+
+    pub fn view(&self) -> Arc<View> {
+        self.0.control.view()
+    }
+
+    pub fn strong(&self) -> &Arc<Strong> {
+        &self.0.strong
+    }
+
+    fn is_strong(&self, place: &IndexKey) -> bool {
+        self.view().bucket(place.bucket()).is_some_and(|known| known.kind.is_strong())
+    }
+
+    /// Frees the space of a removed bucket on this node.
+    pub fn purge(&self, bucket: BucketId) {
+        self.0.store.progress().purge(bucket);
+    }
+
+    /// A question about a partition, as this view sees it.
+    pub fn question(&self, view: &View, partition: PartitionId, left_ms: u64, request: Request) -> Vec<u8> {
+        self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
+    }
+
+    pub fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
+        let store = &self.0.store;
+        let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
+        caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })
+    }
+}

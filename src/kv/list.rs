@@ -1,0 +1,281 @@
+//! Lists: the keys of a bucket in byte order or against it, over all partitions, page by page. A page is complete or an
+//! error; it may be short or empty, and says where to go on. [`here`] walks what this node holds, [`walk`] merges what enough
+//! owners hold.
+
+use std::sync::Arc;
+
+use crate::Keys;
+use crate::list::joined::Joined;
+use crate::list::walk::{Ready, Walk};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::{Entry, key_before};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::error::NodeError;
+
+pub mod here;
+pub mod joined;
+pub mod walk;
+
+/// Bytes of a value that a list shows beside its key.
+const SHORT_BYTES_MAX: usize = 4096;
+
+/// A page that has skipped deleted and expired keys for so long ends early, before common clients give up.
+const SKIPPING_MS_MAX: u64 = 3000;
+
+/// A page with values ends with the one that takes it past this size.
+pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
+
+/// A key in a list.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Listed {
+    pub key: Vec<u8>,
+    /// Bytes of its value, of all siblings together.
+    pub size: u64,
+    /// Wall milliseconds of the last write.
+    pub at_ms: u64,
+}
+
+/// A page of a list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Page {
+    /// In the order of the way.
+    pub keys: Vec<Listed>,
+    /// Where to go on, if more may follow: the last key, or a dead one behind it.
+    pub next: Option<Vec<u8>>,
+}
+
+/// Which keys.
+#[derive(Debug, Clone)]
+pub struct Range {
+    /// Only keys that begin so.
+    pub prefix: Vec<u8>,
+    /// Only keys beyond this one on the way: greater ones forward, smaller ones back.
+    pub after: Vec<u8>,
+    /// In which order.
+    pub way: Way,
+}
+
+/// Keys from one on, and before another, whichever way they are walked.
+#[derive(Debug, Clone, Default)]
+pub struct Bounds {
+    pub from: Option<Vec<u8>>,
+    pub before: Option<Vec<u8>>,
+}
+
+/// A page of a list or a query.
+#[derive(Debug)]
+pub struct Found {
+    /// Each with its values, if they were asked for.
+    pub rows: Vec<(Listed, Option<Arc<Object>>)>,
+    /// Where to go on, if more may follow.
+    pub next: Option<Vec<u8>>,
+    limit: usize,
+    /// None: it holds no values.
+    value_bytes: Option<u64>,
+}
+
+impl Found {
+    pub fn new(limit: usize, with_values: bool) -> Self {
+        Self {
+            rows: Vec::new(),
+            next: None,
+            limit: limit.clamp(1, LIST_PAGE_MAX),
+            value_bytes: with_values.then_some(0),
+        }
+    }
+
+    /// False if the page was full.
+    pub fn push(&mut self, listed: Listed, object: Arc<Object>) -> bool {
+        if self.rows.len() >= self.limit || self.value_bytes >= Some(PAGE_VALUE_BYTES) {
+            return false;
+        }
+        self.value_bytes = self.value_bytes.map(|bytes| bytes + listed.size);
+        self.rows.push((listed, self.value_bytes.map(|_| object)));
+        true
+    }
+}
+
+enum Taken {
+    Yes,
+    No,
+    Full,
+}
+
+impl Keys {
+    /// A page of a bucket's keys.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
+    }
+
+    /// The same with the value of each key that has a single short one.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn list_values(
+        &self,
+        bucket: &str,
+        range: Range,
+        limit: usize,
+    ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        self.list_bucket(bucket, range, limit, Depth::Whole).await
+    }
+
+    /// Shows whole objects in order, deleted ones too, until `visit` returns false. `step` are fetched at a time.
+    pub async fn visit_objects(
+        &self,
+        bucket: BucketId,
+        range: Range,
+        step: usize,
+        mut visit: impl FnMut(&[u8], &Object) -> bool,
+    ) -> Result<(), NodeError> {
+        let mut walk = Walk::new(self, bucket, range, Depth::Whole, step, Arc::new(self.0.permits.list_turn().await?));
+        loop {
+            match walk.ready() {
+                Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
+                Ready::Entry(_) | Ready::End => return Ok(()),
+                Ready::Wanting => {
+                    walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?;
+                    walk.widen();
+                }
+            }
+        }
+    }
+
+    pub async fn list_bucket(
+        &self,
+        bucket: BucketId,
+        range: Range,
+        limit: usize,
+        depth: Depth,
+    ) -> Result<(Page, Vec<Option<Blob>>), NodeError> {
+        let (limit, mut keys, mut values, wall_ms) =
+            (limit.clamp(1, LIST_PAGE_MAX), Vec::new(), Vec::new(), time::wall_ms());
+        let take = |entry: Entry, listed| {
+            if keys.len() == limit {
+                return Taken::Full;
+            }
+            keys.push(listed);
+            if depth == Depth::Whole {
+                values.push(short_value(&entry.object, wall_ms));
+            }
+            Taken::Yes
+        };
+        let next = self.walk_page(bucket, (range, None), (depth, limit), take).await?;
+        Ok((Page { keys, next }, values))
+    }
+
+    /// A page of the keys within a range and its bounds. With values it ends when they reach [`PAGE_VALUE_BYTES`].
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn list_between(
+        &self,
+        bucket: &str,
+        mut range: Range,
+        bounds: Bounds,
+        limit: usize,
+        with_values: bool,
+    ) -> Result<Found, NodeError> {
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        let Bounds { from, before } = bounds;
+        let end = match range.way {
+            Way::Forward => {
+                range.after = range.after.max(from.as_deref().map(key_before).unwrap_or_default());
+                before
+            }
+            Way::Back => {
+                range.after = before.into_iter().fold(range.after, Ord::min);
+                from.as_deref().map(key_before)
+            }
+        };
+        let (mut found, depth) =
+            (Found::new(limit, with_values), if with_values { Depth::Whole } else { Depth::Brief });
+        let take =
+            |entry: Entry, listed| if found.push(listed, Arc::new(entry.object)) { Taken::Yes } else { Taken::Full };
+        found.next = self.walk_page(bucket, (range, end), (depth, limit), take).await?;
+        Ok(found)
+    }
+
+    /// Reads values in key order for a few seconds, and keeps those that pass a test. Returns also how many it has read.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn scan(
+        &self,
+        bucket: &str,
+        range: Range,
+        limit: usize,
+        test: impl Fn(&[u8], &Object) -> bool,
+    ) -> Result<(Found, u64), NodeError> {
+        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        let (mut found, mut read) = (Found::new(limit, true), 0);
+        let take = |entry: Entry, listed| {
+            let is_hit = test(entry.key(), &entry.object);
+            if is_hit && !found.push(listed, Arc::new(entry.object)) {
+                return Taken::Full;
+            }
+            read += 1;
+            if is_hit { Taken::Yes } else { Taken::No }
+        };
+        found.next = self.walk_page(bucket, (range, None), (Depth::Whole, limit), take).await?;
+        Ok((found, read))
+    }
+
+    /// Offers each live key before `end` to `take`, until that is full or skipping has taken too long. Returns where to go on.
+    async fn walk_page(
+        &self,
+        bucket: BucketId,
+        (range, end): (Range, Option<Vec<u8>>),
+        (depth, limit): (Depth, usize),
+        mut take: impl FnMut(Entry, Listed) -> Taken,
+    ) -> Result<Option<Vec<u8>>, NodeError> {
+        let turn = Arc::new(self.0.permits.list_turn().await?);
+        let (until_ms, skip_until_ms) = (now_ms() + time::millis(OPERATION_BUDGET), now_ms() + SKIPPING_MS_MAX);
+        let (way, wall_ms, mut has_skipped, mut passed, mut taken) = (range.way, time::wall_ms(), false, None, None);
+        // One more than are shown says whether there are more.
+        let mut walk = Joined::new(self, bucket, range, depth, limit + 1, turn);
+        loop {
+            match walk.ready() {
+                Ready::Entry(entry) if end.as_ref().is_none_or(|end| way.is_before(entry.key(), end)) => {
+                    let (key, live) = (entry.key().to_vec(), entry.live(wall_ms));
+                    match live.map_or(Taken::No, |(size, at_ms)| take(*entry, Listed { key: key.clone(), size, at_ms }))
+                    {
+                        Taken::Full => return Ok(taken),
+                        Taken::Yes => taken = Some(key.clone()),
+                        Taken::No => has_skipped = true,
+                    }
+                    passed = Some(key);
+                }
+                Ready::Entry(_) | Ready::End => return Ok(None),
+                Ready::Wanting if has_skipped && now_ms() >= skip_until_ms => return Ok(passed),
+                Ready::Wanting => {
+                    if has_skipped {
+                        walk.widen();
+                    }
+                    match walk.fill(until_ms).await {
+                        // The page is complete up to there.
+                        Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed),
+                        filled => filled?,
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The value of a key that has a single short one.
+#[must_use]
+pub fn short_value(object: &Object, wall_ms: u64) -> Option<Blob> {
+    let mut bodies = object.siblings.iter().filter_map(|sibling| Some(sibling.live(wall_ms)?.1));
+    bodies.next().filter(|body| body.0.len() <= SHORT_BYTES_MAX && bodies.next().is_none()).cloned()
+}

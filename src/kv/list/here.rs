@@ -1,0 +1,285 @@
+//! Scans this node's copy of some partitions in key order, including tombstones, for its own list or a peer's. The scan
+//! blocks, so callers run it on a separate thread.
+
+use std::cmp::Ordering;
+use std::collections::{BinaryHeap, VecDeque};
+use std::ops::{Bound, ControlFlow};
+
+use crate::Keys;
+use crate::list::Range;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::rows::end_of;
+use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way};
+use ringfort_proto::message::{Response, Why};
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::StoreError;
+
+/// Bytes of rows in one answer to another node: a quarter of a frame, so that they hold up little on a lane. A row that is larger goes alone.
+const ROWS_BYTES: usize = 512 * 1024;
+/// Bytes of the values that wait for their turn. A value beyond its share is read again when that has come.
+const AHEAD_BYTES: usize = 4 * 1024 * 1024;
+
+/// What is walked.
+#[derive(Debug, Clone)]
+pub struct Part {
+    pub bucket: BucketId,
+    pub kind: Kind,
+    pub partitions: Partitions,
+    pub range: Range,
+    pub depth: Depth,
+}
+
+/// The next entries.
+pub struct Gathered {
+    pub entries: Vec<Entry>,
+    pub more: bool,
+}
+
+/// Walks this node's part of a list.
+pub struct Here {
+    kv: Keys,
+    part: Part,
+    /// Keys fetched from a partition at a time.
+    chunk: usize,
+    sources: Vec<Source>,
+    heap: BinaryHeap<Head>,
+    opened: bool,
+    /// Did not fit into the last answer.
+    held: Option<Entry>,
+    /// Partitions that cannot be read, and why the first of them cannot.
+    pub lost: Partitions,
+    pub why: Option<NodeError>,
+}
+
+/// The next key of a partition; the greatest head is the next one of all.
+#[derive(PartialEq, Eq)]
+struct Head {
+    key: Vec<u8>,
+    at: usize,
+    way: Way,
+}
+
+impl Ord for Head {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match self.way {
+            Way::Forward => other.key.cmp(&self.key),
+            Way::Back => self.key.cmp(&other.key),
+        }
+    }
+}
+
+impl PartialOrd for Head {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+struct Source {
+    partition: PartitionId,
+    /// Each with whether it is as deep as was asked.
+    ready: VecDeque<(Entry, bool)>,
+    after: Vec<u8>,
+    more: bool,
+}
+
+impl Here {
+    /// Stands before the first key.
+    pub fn new(kv: &Keys, part: Part) -> Self {
+        let after = &part.range.after;
+        let source = |partition| Source { partition, ready: VecDeque::new(), after: after.clone(), more: true };
+        Self {
+            kv: kv.clone(),
+            chunk: 0,
+            sources: part.partitions.iter().map(source).collect(),
+            heap: BinaryHeap::with_capacity(part.partitions.len()),
+            part,
+            opened: false,
+            held: None,
+            lost: Partitions::default(),
+            why: None,
+        }
+    }
+
+    /// The next entries, as many as asked for and as are worth one answer. Blocks, before the first until the index has
+    /// everything acked so far. Where a partition turns out to be lost, what is gathered does not count.
+    pub fn gather(&mut self, limit: usize) -> Gathered {
+        // Twice the even share: few partitions are asked a second time.
+        self.chunk = (limit * 2 / self.part.partitions.len().max(1)).min(limit) + 2;
+        self.open();
+        let (mut entries, mut weight) = (Vec::new(), 0);
+        while self.lost.is_empty() && entries.len() < limit && weight <= ROWS_BYTES {
+            let Some(entry) = self.held.take().or_else(|| self.next()) else { break };
+            weight += entry.weight();
+            if weight > ROWS_BYTES && !entries.is_empty() {
+                self.held = Some(entry);
+                break;
+            }
+            entries.push(entry);
+        }
+        Gathered { entries, more: self.held.is_some() || !self.heap.is_empty() }
+    }
+
+    pub fn partitions(&self) -> Partitions {
+        self.part.partitions
+    }
+
+    fn open(&mut self) {
+        if self.opened {
+            return;
+        }
+        self.opened = true;
+        if let Err(why) = self.kv.wait_for_all_of_it() {
+            (self.lost, self.why) = (self.part.partitions, Some(why));
+            return;
+        }
+        for at in 0..self.sources.len() {
+            self.advance(at);
+        }
+    }
+
+    /// The next entry; `None` also where one cannot be read.
+    fn next(&mut self) -> Option<Entry> {
+        loop {
+            let Head { at, .. } = self.heap.pop()?;
+            let (brief, is_complete) = self.sources.get_mut(at)?.ready.pop_front()?;
+            self.advance(at);
+            if is_complete {
+                return Some(brief);
+            }
+            match self.kv.0.store.read(&brief.place) {
+                Ok(Some(object)) => return Some(Entry::whole(brief.place, object.as_ref().clone())),
+                // Given up: the partition has moved, which is noticed behind this.
+                Ok(None) => {}
+                Err(why) => {
+                    self.lose(at, why);
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Puts the partition's next key into the heap, fetching more where needed.
+    fn advance(&mut self, at: usize) {
+        let Some(source) = self.sources.get_mut(at) else { return };
+        if source.ready.is_empty()
+            && source.more
+            && let Err(why) = source.fetch(&self.kv, &self.part, self.chunk)
+        {
+            return self.lose(at, why);
+        }
+        if let Some((first, _)) = source.ready.front() {
+            self.heap.push(Head { key: first.key().to_vec(), at, way: self.part.range.way });
+        }
+    }
+
+    fn lose(&mut self, at: usize, why: StoreError) {
+        if let Some(source) = self.sources.get(at) {
+            tracing::debug!(partition = %source.partition, %why, "a partition cannot be listed here");
+            self.lost.insert(source.partition);
+            self.why.get_or_insert(why.into());
+        }
+    }
+}
+
+impl Source {
+    fn fetch(&mut self, kv: &Keys, part: &Part, chunk: usize) -> Result<(), StoreError> {
+        let Self { partition, ready, after, more } = self;
+        *more = false;
+        let (last, prefix) = (after.clone(), part.range.prefix.as_slice());
+        let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);
+        let mut visit = |place: &IndexKey, object: Object| {
+            let key = place.user_key();
+            if !key.starts_with(prefix) {
+                return ControlFlow::Break(());
+            }
+            if ready.len() == chunk {
+                *more = true;
+                return ControlFlow::Break(());
+            }
+            *after = key.to_vec();
+            ready.push_back(if part.depth == Depth::Whole && object.bytes_about() <= share {
+                (Entry::whole(place.clone(), object), true)
+            } else {
+                (Entry::brief(place.clone(), object, part.kind), part.depth == Depth::Brief)
+            });
+            ControlFlow::Continue(())
+        };
+        let store = &kv.0.store;
+        match part.range.way {
+            Way::Back => {
+                let end = end_of(prefix).filter(|end| *end < last).unwrap_or(last);
+                store.scan_back(*partition, part.bucket, prefix..&end, &mut visit)
+            }
+            Way::Forward if last.as_slice() < prefix => {
+                store.scan(*partition, part.bucket, Bound::Included(prefix), &mut visit)
+            }
+            Way::Forward => store.scan(*partition, part.bucket, Bound::Excluded(&last), &mut visit),
+        }
+    }
+}
+
+/// Whether one of these partitions has changed since that version of the layout: what was read meanwhile may be a part.
+pub fn has_moved(view: &View, version: u64, partitions: Partitions) -> bool {
+    partitions.iter().any(|partition| view.assignment(partition).epoch > version)
+}
+
+impl Keys {
+    /// Tells another node what this one holds.
+    pub async fn rows(&self, view: &View, version: u64, request: RowsRequest) -> Response {
+        let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
+        // Longer ones are cut by whoever asks: every partition gets a copy of them.
+        if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
+            return Response::Refused(Why::NotYet);
+        }
+        if has_moved(view, version, partitions) {
+            return Response::Refused(Why::Stale);
+        }
+        let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
+        let me = self.me();
+        let foreign = |partition: &PartitionId| !view.assignment(*partition).reads(known.numbers).owners.contains(&me);
+        let without: Partitions = partitions.iter().filter(foreign).collect();
+        if !without.is_empty() {
+            return Response::Rows { rows: Vec::new(), more: false, without };
+        }
+        let Ok(turn) = self.0.permits.rows_turn().await else { return Response::Refused(Why::NotYet) };
+        let range = Range { prefix: prefix.0.into(), after: after.0.into(), way };
+        let part = Part { bucket, kind: known.kind, partitions, range, depth };
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
+        let mut here = Here::new(self, part);
+        let told = worker::block("telling rows", move || {
+            // Held here: a node that gives up does not end the work.
+            let _turn = turn;
+            let Gathered { entries, more } = here.gather(limit);
+            if here.lost.is_empty() {
+                let rows = entries.iter().map(|entry| Row::of(entry, depth)).collect();
+                return Ok(Response::Rows { rows, more, without: Partitions::default() });
+            }
+            Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
+        });
+        let told = told.await.unwrap_or(Response::Refused(Why::NotYet));
+        // What others own by now, or what nobody wants any more, may have gone under the scan.
+        let view = self.view();
+        if has_moved(&view, version, partitions) {
+            return Response::Refused(Why::Stale);
+        }
+        if view.bucket(bucket).is_some() { told } else { Response::Refused(Why::NotYet) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::end_of;
+
+    #[test]
+    fn what_follows_a_prefix_is_the_next_one_of_its_length_or_shorter() {
+        assert_eq!(end_of(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(end_of(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!((end_of(b""), end_of(b"\xff\xff")), (None, None));
+    }
+}

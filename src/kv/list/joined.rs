@@ -1,0 +1,125 @@
+//! Walks a bucket as its users see it: each record of a map together with its strong fields, which lie in another bucket.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_base::time;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::rows::{Depth, Entry, Way};
+
+use super::Range;
+use super::walk::{Ready, Walk};
+use crate::Keys;
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::error::NodeError;
+
+pub struct Joined {
+    main: Side,
+    strong: Option<Box<(Side, BTreeSet<String>)>>,
+    way: Way,
+    order: Order,
+}
+
+/// Rows that a walk in any order takes in key order. A small bucket needs one round that way, and 256 the other.
+const ORDERED_ROWS: usize = 4000;
+
+enum Order {
+    Keys,
+    /// By key for so many more rows.
+    KeysFor(usize),
+    /// The partition that is walked, and the key behind which each begins.
+    Partition(PartitionId, Vec<u8>),
+}
+
+struct Side {
+    walk: Walk,
+    next: Ready,
+}
+
+impl Side {
+    /// False if it must be filled first.
+    fn peek(&mut self) -> bool {
+        if matches!(self.next, Ready::Wanting) {
+            self.next = self.walk.ready();
+        }
+        !matches!(self.next, Ready::Wanting)
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        if let Ready::Entry(entry) = &self.next { Some(entry.key()) } else { None }
+    }
+
+    fn take(&mut self, key: &[u8]) -> Option<Box<Entry>> {
+        self.key().filter(|own| *own == key)?;
+        if let Ready::Entry(entry) = std::mem::replace(&mut self.next, Ready::Wanting) { Some(entry) } else { None }
+    }
+}
+
+impl Joined {
+    pub fn new(kv: &Keys, bucket: BucketId, range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
+        let side = |bucket, depth| Side {
+            walk: Walk::new(kv, bucket, range.clone(), depth, limit, Arc::clone(&turn)),
+            next: Ready::Wanting,
+        };
+        let view = kv.view();
+        let strong = view.state.strong_fields(bucket);
+        let strong = strong.map(|(names, strong)| Box::new((side(strong.id, Depth::Whole), names.clone())));
+        Self { main: side(bucket, depth), strong, way: range.way, order: Order::Keys }
+    }
+
+    /// Lets a large bucket come one partition after the other. In key order, each step seeks in all 256 for a few rows each.
+    /// A record and its strong fields lie in different partitions, so they stay in key order.
+    pub fn in_any_order(self) -> Self {
+        Self { order: Order::KeysFor(ORDERED_ROWS), ..self }
+    }
+
+    fn ready_alone(&mut self) -> Ready {
+        let walk = &mut self.main.walk;
+        let ready = walk.ready();
+        match (&mut self.order, &ready) {
+            (Order::KeysFor(0), Ready::Wanting) => {
+                self.order = Order::Partition(PartitionId(0), walk.behind().to_vec())
+            }
+            (Order::KeysFor(left), Ready::Entry(_)) => {
+                *left = left.saturating_sub(1);
+                return ready;
+            }
+            (Order::Partition(partition, _), Ready::End) if partition.0 < u8::MAX => partition.0 += 1,
+            _ => return ready,
+        }
+        if let Order::Partition(partition, after) = &self.order {
+            walk.move_to(*partition, after.clone());
+        }
+        Ready::Wanting
+    }
+
+    /// As [`Walk::ready`]. The place of an entry tells only its key.
+    pub fn ready(&mut self) -> Ready {
+        let Some((strong, names)) = self.strong.as_deref_mut() else { return self.ready_alone() };
+        if !self.main.peek() || !strong.peek() {
+            return Ready::Wanting;
+        }
+        let keys = self.main.key().into_iter().chain(strong.key());
+        let first =
+            keys.reduce(|one, other| if self.way.is_before(other, one) { other } else { one }).map(<[u8]>::to_vec);
+        let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
+        let Some(place): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.place) else {
+            return Ready::End;
+        };
+        let [merged, strong] = parts.each_ref().map(|part| part.as_ref().map(|entry| &entry.object));
+        Ready::Entry(Box::new(Entry::whole(place.clone(), map::joined(merged, strong, names, time::wall_ms()))))
+    }
+
+    pub(crate) fn widen(&mut self) {
+        self.main.walk.widen();
+        self.strong.iter_mut().for_each(|strong| strong.0.walk.widen());
+    }
+
+    /// Fills the side for which [`Self::ready`] has stopped.
+    pub async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+        let strong = self.strong.as_deref_mut().filter(|_| !matches!(self.main.next, Ready::Wanting));
+        strong.map_or(&mut self.main, |(side, _)| side).walk.fill(until_ms).await
+    }
+}

@@ -1,0 +1,371 @@
+//! Builds a list from a read quorum of each partition, this node first. An owner may fall silent, fail to read or know
+//! a newer layout. The list then resumes after the last complete key, with other owners or the newer layout. It retries
+//! an owner only if no other is left.
+
+use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use futures_util::future::{join, join_all};
+
+use crate::Keys;
+use crate::list::Range;
+use crate::list::here::{Gathered, Here, Part, has_moved};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
+use ringfort_base::time;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::kv::rows;
+use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms, rule};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How often one step of a list begins again because the layout has moved on: each time it has come as far as the owner
+/// that refused.
+const ROWS_STALE_MAX: usize = 8;
+/// Doubtful rows of a strong bucket that are read at a time. Each may bring a large value.
+const DOUBTS_AT_ONCE: usize = 64;
+
+/// Walks what enough owners hold of a bucket, dead and alive, in one order of keys.
+pub struct Walk {
+    kv: Keys,
+    bucket: BucketId,
+    partitions: Partitions,
+    /// From behind the last key that was complete.
+    range: Range,
+    depth: Depth,
+    /// Entries wanted at a time.
+    limit: usize,
+    run: Option<Run>,
+    /// The next rows of a strong bucket, with their doubts resolved.
+    settled: VecDeque<Entry>,
+    /// What nodes could not tell.
+    without: BTreeMap<NodeId, Partitions>,
+    /// Why this node could not.
+    why: Option<NodeError>,
+    /// Kept by whatever works for this, also for a client that went away.
+    turn: Arc<Permit>,
+}
+
+/// A walk by one view of the layout, over certain owners.
+struct Run {
+    view: Arc<View>,
+    kind: Kind,
+    merging: Merging,
+    here: Option<Box<Here>>,
+}
+
+/// What comes next.
+pub enum Ready {
+    Entry(Box<Entry>),
+    /// First [`Walk::fill`].
+    Wanting,
+    End,
+}
+
+/// What an owner told.
+enum OwnerRows {
+    /// Its next rows, and whether more follow.
+    Rows(Vec<Entry>, bool),
+    /// Nothing of these; for this node, with the reason.
+    Without(Partitions, Option<NodeError>),
+    /// It knows a layout that has come so far.
+    Stale(u64),
+}
+
+impl Walk {
+    /// Stands before the first key of the range.
+    pub fn new(kv: &Keys, bucket: BucketId, mut range: Range, depth: Depth, limit: usize, turn: Arc<Permit>) -> Self {
+        cut(&mut range); // The merge of two records needs their items.
+        let depth =
+            if kv.view().bucket(bucket).is_some_and(|known| known.kind == Kind::Map) { Depth::Whole } else { depth };
+        let (kv, without) = (kv.clone(), BTreeMap::new());
+        Self {
+            kv,
+            bucket,
+            partitions: Partitions::ALL,
+            range,
+            depth,
+            limit,
+            run: None,
+            settled: VecDeque::new(),
+            without,
+            why: None,
+            turn,
+        }
+    }
+
+    /// Takes larger steps from now on. Each step enters every partition, however few rows it brings.
+    pub(crate) fn widen(&mut self) {
+        self.limit = (self.limit * 4).min(ROWS_MAX).max(self.limit);
+    }
+
+    /// Goes on in one partition alone, behind this key.
+    pub(crate) fn move_to(&mut self, partition: PartitionId, after: Vec<u8>) {
+        (self.partitions, self.range.after, self.run) = (Partitions::from_iter([partition]), after, None);
+        self.settled.clear();
+    }
+
+    /// The last key that was complete, or where it began.
+    pub fn behind(&self) -> &[u8] {
+        &self.range.after
+    }
+
+    /// What comes next, without waiting for anything.
+    pub fn ready(&mut self) -> Ready {
+        // No key is as long: nothing begins so.
+        if self.range.prefix.len() > KEY_BYTES_MAX {
+            return Ready::End;
+        }
+        let Some(run) = &mut self.run else { return Ready::Wanting };
+        match self.settled.pop_front().map_or_else(|| run.merging.step(), |entry| Step::Entry(Box::new(entry))) {
+            Step::Entry(entry) => {
+                self.range.after.clear();
+                self.range.after.extend_from_slice(entry.key());
+                Ready::Entry(entry)
+            }
+            Step::Wanting => Ready::Wanting,
+            Step::End => Ready::End,
+        }
+    }
+
+    /// Hears from all whose rows are needed next.
+    ///
+    /// # Errors
+    /// [`NodeError::TooFewOwners`] where some partition has too few owners that answer, [`NodeError::TooSlow`].
+    pub async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+        // Those who could not answer long ago may be back.
+        let mut forgivable = !self.without.is_empty();
+        let mut stale = 0;
+        while now_ms() < until_ms && stale <= ROWS_STALE_MAX {
+            let mut run = match self.run.take().map_or_else(|| self.begin(), |run| Ok(Ok(run)))? {
+                Ok(run) => run,
+                Err(_) if forgivable => {
+                    forgivable = false;
+                    self.without.clear();
+                    continue;
+                }
+                Err(too_few) => return Err(self.too_few(too_few)),
+            };
+            let (mut is_whole, mut ahead) = (true, None);
+            for (from, heard) in self.hear(&mut run, until_ms).await {
+                is_whole &= self.took(&mut run, from, heard, &mut ahead);
+            }
+            if is_whole {
+                if run.kind.is_strong() {
+                    self.settled = Box::pin(self.settle(&mut run)).await?.into();
+                }
+                self.run = Some(run);
+                // Otherwise what was read may be what is left of it.
+                return self.kv.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
+            }
+            if let Some(ahead) = ahead {
+                stale += 1;
+                self.kv.0.control.reach(ahead, until_ms).await;
+            }
+        }
+        Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
+    }
+
+    /// Takes all rows of a strong bucket that are complete, and reads those again whose value may not be the chosen one.
+    async fn settle(&self, run: &mut Run) -> Result<Vec<Entry>, NodeError> {
+        let mut entries = Vec::new();
+        while let Step::Entry(mut entry) = run.merging.step() {
+            // While a partition moves, a value needs a majority of both its lists, and a list asks only one.
+            entry.is_doubtful |= run.view.assignment(entry.place.partition()).next.is_some();
+            entries.push(*entry);
+        }
+        let mut doubtful: Vec<&mut Entry> = entries.iter_mut().filter(|entry| entry.is_doubtful).collect();
+        for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
+            let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.place))).await?;
+            for (entry, object) in some.iter_mut().zip(found) {
+                let (place, object) = (entry.place.clone(), object.map(Arc::unwrap_or_clone).unwrap_or_default());
+                **entry = match self.depth {
+                    Depth::Brief => Entry::brief(place, object, run.kind),
+                    Depth::Whole => Entry::whole(place, object),
+                };
+            }
+        }
+        Ok(entries)
+    }
+
+    /// By the present view, with those that are not known to be of no use.
+    fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
+        let (view, me) = (self.kv.view(), self.kv.me());
+        let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
+        let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
+        let rules: Vec<(PartitionId, Quorum)> =
+            partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
+        let plan = match rows::plan(&rules, &classes(&self.kv, &rules), &self.without) {
+            Ok(plan) => plan,
+            Err(too_few) => return Ok(Err(too_few)),
+        };
+        let part = |partitions: &Partitions| Part {
+            bucket: self.bucket,
+            kind: known.kind,
+            partitions: *partitions,
+            range: self.range.clone(),
+            depth: self.depth,
+        };
+        let here = plan.get(&me).map(|mine| Box::new(Here::new(&self.kv, part(mine))));
+        let merging = Merging::new(plan, self.range.way, known.kind, &self.range.after);
+        Ok(Ok(Run { view, kind: known.kind, merging, here }))
+    }
+
+    async fn hear(&self, run: &mut Run, until_ms: u64) -> Vec<(NodeId, OwnerRows)> {
+        let me = self.kv.me();
+        let (mut looks, mut asks) = (None, Vec::new());
+        for (node, partitions, after) in run.merging.wanted() {
+            if node == me {
+                looks = run.here.take();
+            } else {
+                asks.push(self.ask(&run.view, node, partitions, after, until_ms));
+            }
+        }
+        let look = async {
+            match looks {
+                Some(here) => Some(self.look_here(&run.view, here).await),
+                None => None,
+            }
+        };
+        let (looked, mut heard) = join(look, join_all(asks)).await;
+        if let Some((here, mine)) = looked {
+            run.here = here;
+            heard.push((me, mine));
+        }
+        heard
+    }
+
+    async fn look_here(&self, view: &View, mut here: Box<Here>) -> (Option<Box<Here>>, OwnerRows) {
+        if !self.kv.0.cluster.is_serving() {
+            return (None, OwnerRows::Without(Partitions::ALL, None));
+        }
+        let (limit, turn, partitions) = (self.limit, Arc::clone(&self.turn), here.partitions());
+        let looked = worker::block("listing keys", move || {
+            let _turn = turn;
+            let gathered = here.gather(limit);
+            Ok((here, gathered))
+        });
+        let (mut here, Gathered { entries, more }) = match looked.await {
+            Ok(looked) => looked,
+            Err(why) => return (None, OwnerRows::Without(Partitions::ALL, Some(why))),
+        };
+        if has_moved(&self.kv.view(), view.state.layout.version, partitions) {
+            return (None, OwnerRows::Stale(0));
+        }
+        if !here.lost.is_empty() {
+            return (None, OwnerRows::Without(here.lost, here.why.take()));
+        }
+        (Some(here), OwnerRows::Rows(entries, more))
+    }
+
+    fn ask(
+        &self,
+        view: &View,
+        to: NodeId,
+        partitions: Partitions,
+        after: &[u8],
+        until_ms: u64,
+    ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
+        // Its share, and some more: they are not spread evenly, and some are dead.
+        let share = self.limit * partitions.len() * 5 / (self.partitions.len() * 4) + 16;
+        let request = RowsRequest {
+            partitions,
+            bucket: self.bucket,
+            prefix: Blob(bytes::Bytes::copy_from_slice(&self.range.prefix)),
+            after: Blob(bytes::Bytes::copy_from_slice(after)),
+            way: self.range.way,
+            limit: u32::try_from(share.min(ROWS_MAX)).unwrap_or(u32::MAX),
+            depth: self.depth,
+        };
+        let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
+        let epoch = view.state.layout.version;
+        let request = Request::Rows(Box::new(request));
+        let (steady_ms, stamp) = (time::steady_ms().0, self.kv.0.cluster.stamp());
+        let question = RequestFrame { epoch, view: view.index, steady_ms, left_ms, floor: 0, stamp, request };
+        let lane = match self.depth {
+            Depth::Brief => Lane::Requests,
+            Depth::Whole => Lane::Bulk,
+        };
+        let answer = self.kv.0.cluster.ask(to, lane, question.encode(), Duration::from_millis(left_ms));
+        let bucket = self.bucket;
+        async move {
+            let heard = match answer.await {
+                Ok(ResponseFrame { response: Response::Rows { rows, more, without }, .. }) if without.is_empty() => {
+                    let entries: Option<Vec<Entry>> = rows.into_iter().map(|row| row.open(bucket)).collect();
+                    entries.map(|entries| OwnerRows::Rows(entries, more))
+                }
+                Ok(ResponseFrame { response: Response::Rows { without, .. }, .. }) => Some(without.common(partitions))
+                    .filter(|some| !some.is_empty())
+                    .map(|some| OwnerRows::Without(some, None)),
+                Ok(ResponseFrame { response: Response::Refused(Why::Stale), view, .. }) => Some(OwnerRows::Stale(view)),
+                Ok(_) | Err(_) => None,
+            };
+            (to, heard.unwrap_or(OwnerRows::Without(Partitions::ALL, None)))
+        }
+    }
+
+    /// Whether the walk can go on with what an owner told.
+    fn took(&mut self, run: &mut Run, from: NodeId, heard: OwnerRows, ahead: &mut Option<u64>) -> bool {
+        match heard {
+            OwnerRows::Rows(entries, more) => {
+                let taken = run.merging.take(from, entries, more);
+                if taken.is_err() {
+                    tracing::warn!(%from, "rows of another node are not those that it was asked for");
+                    self.without.insert(from, Partitions::ALL);
+                }
+                taken.is_ok()
+            }
+            OwnerRows::Without(partitions, why) => {
+                self.without.entry(from).or_default().extend(partitions);
+                self.why = why.or_else(|| self.why.take());
+                false
+            }
+            OwnerRows::Stale(index) => {
+                *ahead = (*ahead).max(Some(index));
+                false
+            }
+        }
+    }
+
+    /// Where this node is the only owner, what is wrong here says more.
+    fn too_few(&mut self, TooFew { there, need }: TooFew) -> NodeError {
+        let why = self.why.take().filter(|_| (there, need) == (0, 1));
+        why.unwrap_or(NodeError::TooFewOwners { answered: there, need })
+    }
+
+    fn bucket_gone(&self) -> NodeError {
+        NodeError::NoSuchBucket { name: format!("number {}", self.bucket.0) }
+    }
+}
+
+/// No key is longer than a key can be, so what lies beyond a longer one lies beyond its beginning, or is that.
+fn cut(range: &mut Range) {
+    if range.after.len() > KEY_BYTES_MAX {
+        range.after.truncate(KEY_BYTES_MAX);
+        if range.way == Way::Back {
+            range.after.push(0);
+        }
+    }
+}
+
+/// All owners: this node, those that answer, those that were silent. Of those that answer it begins with another one
+/// each time, so that not all lists are made by the same.
+pub fn classes(kv: &Keys, rules: &[(PartitionId, Quorum)]) -> [Vec<NodeId>; 3] {
+    let owners: BTreeSet<NodeId> = rules.iter().flat_map(|(_, rule)| rule.owners.iter().copied()).collect();
+    let (mine, others): (Vec<_>, Vec<_>) = owners.into_iter().partition(|owner| *owner == kv.me());
+    let (silent, mut loud): (Vec<_>, Vec<_>) = others.into_iter().partition(|owner| kv.0.cluster.is_silent(*owner));
+    if loud.len() > 1 {
+        let first = usize::try_from(draw() % loud.len() as u64).unwrap_or_default();
+        loud.rotate_left(first);
+    }
+    [mine, loud, silent]
+}

@@ -1,0 +1,183 @@
+//! Reads and writes the records of `map` buckets. Their merged fields are one object, which the coordinator writes as any
+//! other. Their strong fields are one value under the same key of an internal strong bucket.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::join;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Context, Dot, token};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map;
+use ringfort_proto::kv::map::patch::{self, Change, Patch};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Object};
+
+use super::Keys;
+use super::coordinator::read::Level;
+use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
+use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::error::NodeError;
+
+/// How long a read waits for a quorum where it can do without one.
+pub(super) const OPTIONAL_QUORUM_MS: u64 = 500;
+
+fn unfit(why: String) -> NodeError {
+    NodeError::BadPatch(why)
+}
+
+/// Whether a patch is for strong fields.
+fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, NodeError> {
+    let is_named = |path: &[String]| names.zip(path.first()).is_some_and(|(names, first)| names.contains(first));
+    let (strong, merged): (Vec<_>, Vec<_>) = patch.edits.iter().partition(|(path, _)| is_named(path));
+    if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
+        let [strong, merged] = [strong, merged].map(|path| patch::named(path));
+        return Err(unfit(format!(
+            "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
+        )));
+    }
+    match merged
+        .iter()
+        .find(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
+    {
+        Some((path, _)) => Err(unfit(format!(
+            "{} is not strong, so no machine could keep `least` or `most`; create the bucket with `--field NAME=strong`",
+            patch::named(path)
+        ))),
+        None => Ok(!strong.is_empty()),
+    }
+}
+
+impl Keys {
+    /// Writes to a `map` bucket, and refuses a patch for any other.
+    pub(super) async fn put_record(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+        options: WriteOptions,
+    ) -> Result<Receipt, NodeError> {
+        if bucket.definition.kind != Kind::Map {
+            let kind = bucket.definition.kind.name();
+            return Err(unfit(format!(
+                "PATCH needs a bucket of kind map, and this one is of kind {kind}; PUT the whole value"
+            )));
+        }
+        if options.if_absent || options.if_match.is_some() {
+            return Err(Refusal::ConditionOnMap.into());
+        }
+        let strong = view.state.strong_fields(bucket.id);
+        if let Some(why) = options.ttl_ms.and_then(|_| view.state.why_no_ttl(bucket.id)) {
+            return Err(NodeError::OutOfRange { field: "ttl", reason: why.to_owned() });
+        }
+        let for_strong = WriteOptions { idempotency: options.idempotency.clone(), ..WriteOptions::default() };
+        match (&action, strong) {
+            (Action::Patch(patch), _) => {
+                let is_strong = is_strong(patch, strong.map(|(names, _)| names))?;
+                let written = match strong.filter(|_| is_strong) {
+                    Some((_, strong)) => {
+                        self.put_into(view, strong, key, action.clone(), for_strong).await.map(|receipt| {
+                            let context =
+                                token::encode(&self.0.context_secret, &IndexKey::new(bucket.id, key), &Context::new());
+                            Receipt { context, etag: None, ..receipt }
+                        })
+                    }
+                    None => self.put_into(view, bucket, key, action.clone(), options).await,
+                };
+                written.map_err(|error| name_field(error, patch))
+            }
+            (Action::Put { body, .. }, Some((names, _))) => {
+                if let Some((path, _)) = map::split(&map::normal(&body.0)?, names).1.edits.first() {
+                    let field = patch::named(path);
+                    return Err(unfit(format!(
+                        "{field} is strong, and a PUT replaces only the other fields; PATCH it"
+                    )));
+                }
+                self.put_into(view, bucket, key, action, options).await
+            }
+            (Action::Delete, Some((_, strong))) => {
+                // The merged fields go first, because many things can refuse that half, such as a full log. The other half
+                // needs only a majority, and this read shows that there is one.
+                self.read_strong(&IndexKey::new(strong.id, key)).await?;
+                let receipt = self.put_into(view, bucket, key, action, options).await?;
+                let rest = self.put_into(view, strong, key, Action::Delete, for_strong).await;
+                rest.map(|_| receipt).map_err(|_half_done| NodeError::OutcomeUnknown { acked_by: Vec::new() })
+            }
+            (Action::Put { .. } | Action::Delete, None) => self.put_into(view, bucket, key, action, options).await,
+        }
+    }
+
+    /// Reads a record with its strong fields. Without a majority it has only the others, and names these.
+    pub(super) async fn get_record(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<Option<Value>, NodeError> {
+        let (place, merged) = (IndexKey::new(bucket.id, key), self.get_from(view, bucket, key, options));
+        let Some((names, strong)) = view.state.strong_fields(bucket.id) else { return merged.await };
+        let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
+        let merged = merged?.unwrap_or_else(|| self.value_of(&place, Arc::default()));
+        let (strong, unavailable) = match strong {
+            Ok(strong) => (strong, Vec::new()),
+            Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
+            Err(_) => (None, names.iter().cloned().collect()),
+        };
+        let object = map::joined(Some(&merged.object), strong.as_deref(), names, merged.now_ms);
+        Ok(Some(Value { object: Arc::new(object), unavailable, ..merged }))
+    }
+
+    /// Whether so many owners are known to be down that asking them would only cost time.
+    pub(super) fn lacks_read_quorum(&self, place: &IndexKey) -> bool {
+        let view = self.view();
+        let Some(known) = view.bucket(place.bucket()) else { return false };
+        let rule = view.assignment(place.partition()).reads(known.numbers);
+        rule.owners.iter().filter(|owner| self.0.cluster.is_up(**owner)).count() < rule.need
+    }
+
+    /// A read that may miss a write anyway goes on with one owner, so that a minority can read what it writes.
+    pub(super) async fn read_weak_record(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        if !self.lacks_read_quorum(place) {
+            match self.read_object(place, Level::default(), now_ms() + OPTIONAL_QUORUM_MS).await {
+                Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
+                found => return found,
+            }
+        }
+        self.read_one(place, now_ms() + time::millis(OPERATION_BUDGET)).await
+    }
+
+    /// Meets every acknowledged write, also in a bucket whose own reads may miss one. It asks all live owners if the first
+    /// answer lacks one of these writes, because a log entry can be taken before its write has reached a quorum.
+    pub async fn read_acknowledged(
+        &self,
+        bucket: &Bucket,
+        place: &IndexKey,
+        writes: &[Dot],
+    ) -> Result<Option<Arc<Object>>, NodeError> {
+        let owners = self.view().assignment(place.partition()).reads(bucket.numbers).owners.len();
+        let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
+        let read = |owners_min: usize| {
+            let level = Level { r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(), ..Level::default() };
+            self.read_object(place, level, now_ms() + time::millis(OPERATION_BUDGET))
+        };
+        let found = read(0).await?;
+        if writes.iter().all(|dot| found.as_ref().is_some_and(|object| object.context.covers(*dot))) {
+            return Ok(found);
+        }
+        read(self.0.cluster.live_owners(place).len()).await
+    }
+}
+
+fn name_field(error: NodeError, patch: &Patch) -> NodeError {
+    if let NodeError::Refused(Refusal::Field { edit: Some(nth), fault }) = error
+        && let Some((path, _)) = patch.edits.get(usize::from(nth))
+    {
+        return NodeError::Field { named: patch::named(path), fault };
+    }
+    error
+}

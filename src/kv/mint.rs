@@ -1,0 +1,212 @@
+//! The one place where a new version of a key is made. Writes of a lone node, coordinated writes, their second rounds and
+//! the rows of imports all come through [`Keys::mint`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::Keys;
+use crate::entries::Logged;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{BucketId, Incarnation};
+use ringfort_base::limits::MEMORY_GRACE;
+use ringfort_base::{rng, time};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::{Actor, Context, Dot};
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::apply::Outcome;
+use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply, restored};
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_proto::log::entry::{self, Addressees};
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::error::NodeError;
+use ringfort_store::partition::{Decision, Next, Pending};
+
+/// How an update is applied.
+#[derive(Clone, Copy)]
+pub enum Rule<'a> {
+    Always,
+    /// Not if the stored object passes this test.
+    Unless(&'a dyn Fn(&Object) -> bool),
+    /// Once more, above a higher stamp that another owner holds. `repeats` is the version that the first round found, if
+    /// that round was itself a retry.
+    Above {
+        stamp: Stamp,
+        repeats: Option<Dot>,
+    },
+}
+
+/// The version of a key that an update has made.
+pub struct Version {
+    /// The whole object with this version in it.
+    pub object: Arc<Object>,
+    pub dot: Dot,
+    pub context: Context,
+    pub stamp: Stamp,
+    /// An earlier try of the same operation made it.
+    pub is_repeat: bool,
+    /// The siblings that it replaced. Only for a log, and not in an `lww` bucket.
+    pub replaces: Vec<(Stamp, Dot)>,
+    /// None if the bucket has no sink.
+    pub(crate) entry: Option<Box<Logged>>,
+}
+
+impl Version {
+    fn change(&self, place: &IndexKey, update: &Update) -> Change {
+        if update.kind == Kind::Map {
+            let key = Blob(place.user_key().to_vec().into());
+            return Change::of_record(key, (self.stamp, self.dot), Cause::Write(update.op), time::wall_ms());
+        }
+        let standing = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
+        Change {
+            key: Blob(place.user_key().to_vec().into()),
+            version: standing.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
+            replaces: self.replaces.clone(),
+            cause: Cause::Write(update.op),
+            logged_ms: time::wall_ms(),
+        }
+    }
+}
+
+fn replaced(old: &Object, new: &Object) -> Vec<(Stamp, Dot)> {
+    let gone = old.siblings.iter().filter(|old| new.siblings.iter().all(|new| new.dot != old.dot));
+    gone.map(|sibling| (sibling.stamp, sibling.dot)).collect()
+}
+
+/// An update in this node's journal, or on its way there.
+pub(super) struct Minted {
+    /// None if the [`Rule`] left the key as it is.
+    pub version: Option<Version>,
+    /// None if there is nothing to wait for.
+    pub pending: Option<Pending>,
+}
+
+impl Keys {
+    /// Reads the key, applies the update and queues the result for the journal, all under the partition's lock. The version
+    /// gets a log entry for the sinks that `view` knows, so the write must count under that view's epoch.
+    pub(crate) fn mint(
+        &self,
+        view: &View,
+        place: &IndexKey,
+        update: &Update,
+        rule: Rule<'_>,
+    ) -> Result<Minted, NodeError> {
+        let log = view.log_of(place.bucket());
+        let room = self.check_room(place, update, rule, log.map(|(log, _)| log));
+        let (pending, version) = self.0.store.update(place, |old, next| {
+            let new = self.next_version(place.bucket(), next);
+            let dot = Dot { actor: new.actor, counter: new.counter };
+            let outcome = match rule {
+                Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
+                Rule::Always | Rule::Unless(_) => apply::apply(old, update, new),
+                Rule::Above { stamp, repeats } => {
+                    let empty = Object::default();
+                    let old = old.unwrap_or(&empty);
+                    if repeats.is_some_and(|first| !apply::may_remint_repeat(old, update, first)) {
+                        return Decision::Leave(Ok(None));
+                    }
+                    let (object, context, stamp) = apply::remint(old, update, stamp, new);
+                    Outcome::Applied { object, context, stamp }
+                }
+            };
+            match (outcome, room) {
+                // Only now: a retry of what is stored already is answered also on a full disk.
+                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
+                (Outcome::Applied { object, context, stamp }, Ok(())) => {
+                    let object = Arc::new(object);
+                    let replaces = old
+                        .filter(|_| log.is_some() && update.kind == Kind::Siblings)
+                        .map(|old| replaced(old, &object))
+                        .unwrap_or_default();
+                    let version = Version { object, dot, context, stamp, is_repeat: false, replaces, entry: None };
+                    self.decide(place, update, log, version)
+                }
+                (Outcome::Duplicate { context, stamp }, _) => {
+                    let seen = old.and_then(|old| {
+                        Some((Arc::new(old.clone()), old.ops.iter().find(|seen| seen.id == update.op)?.dot))
+                    });
+                    let Some((object, dot)) = seen else { return Decision::Confirm(Err(NodeError::Unknown)) };
+                    let version =
+                        Version { object, dot, context, stamp, is_repeat: true, replaces: Vec::new(), entry: None };
+                    let is_answered = || self.0.answered.find((place.bucket(), update.op)).is_some();
+                    self.decide(place, update, log.filter(|_| !is_answered()), version)
+                }
+                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
+            }
+        })?;
+        Ok(Minted { version: version?, pending })
+    }
+
+    fn check_room(
+        &self,
+        place: &IndexKey,
+        update: &Update,
+        rule: Rule<'_>,
+        log: Option<BucketId>,
+    ) -> Result<(), NodeError> {
+        // A write whose first round is stored goes on.
+        if matches!(rule, Rule::Above { .. }) {
+            return Ok(());
+        }
+        log.map_or(Ok(()), |log| self.check_log_room(log))?;
+        // These two free space.
+        let is_progress = entry::is_log(place.bucket()) && place.user_key().first() == Some(&entry::PROGRESS);
+        if update.action == Action::Delete || is_progress { Ok(()) } else { self.0.disk.check_space() }
+    }
+
+    /// A repeat that was not answered here gets an entry too: its value may have come here by repair, without one.
+    fn decide(
+        &self,
+        place: &IndexKey,
+        update: &Update,
+        log: Option<(BucketId, Addressees)>,
+        mut version: Version,
+    ) -> Decision<Result<Option<Version>, NodeError>> {
+        let object = (!version.is_repeat).then(|| Arc::clone(&version.object));
+        let Some(to) = log else {
+            return match object {
+                Some(object) => Decision::Store(object, Ok(Some(version))),
+                None => Decision::Confirm(Ok(Some(version))),
+            };
+        };
+        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
+        let entry = Box::new((logged.place.clone(), Arc::clone(&logged.object)));
+        version.entry = Some(Box::new(logged));
+        Decision::Log(entry, object, Ok(Some(version)))
+    }
+
+    /// Gives a version a new entry, for sinks that came after it was minted.
+    pub(super) fn log_again(
+        &self,
+        to: (BucketId, Addressees),
+        place: &IndexKey,
+        update: &Update,
+        version: &mut Version,
+    ) -> Result<Option<Pending>, NodeError> {
+        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
+        let (pending, ()) =
+            self.0.store.update(&logged.place, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
+        version.entry = Some(Box::new(logged));
+        Ok(pending)
+    }
+
+    /// The object of a restored key, for a merge. It has an actor of its own, because no partition counts its dots.
+    pub(super) fn mint_restored(&self, place: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
+        let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
+        let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
+        let now_ms = time::wall_ms();
+        let stamp = Stamp::after(now_ms, self.0.store.purged(place.partition()));
+        Ok(restored::object(kind, values, actor, stamp, now_ms)?)
+    }
+
+    fn next_version(&self, bucket: BucketId, Next { counter, above }: Next) -> NewVersion {
+        let actor = self.0.store.actor().in_bucket(bucket);
+        let behind_ms = self.0.cluster.behind_ms.load(Ordering::Relaxed);
+        NewVersion { actor, counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
+    }
+}
+
+/// Which operations are remembered now.
+pub fn memory() -> Memory {
+    let (now_ms, lived_ms) = time::steady_ms();
+    Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }
+}

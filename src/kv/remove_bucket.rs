@@ -1,0 +1,35 @@
+//! Removes a bucket, and frees its space on this node.
+
+use crate::Keys;
+use ringfort_base::time;
+use ringfort_proto::control::Command;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+impl Keys {
+    /// Removes a bucket and all its data. An unfinished restore of that bucket is given up.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`] and others.
+    pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+        match self.0.control.bucket_view(name).await {
+            Ok(bucket) => {
+                let strong = self.0.control.state().strong_fields(bucket.id).map(|(_, strong)| strong.id);
+                self.0.control.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
+                strong.into_iter().chain([bucket.id]).for_each(|id| self.purge(id));
+            }
+            // The restore has not created it yet.
+            Err(NodeError::Restoring { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        let restore = self.0.control.state().unfinished_restores().find(|restore| restore.closed.contains(name));
+        if let Some(restore) = restore {
+            self.0
+                .control
+                .order_in_words(caller, format!("gives up the restore of `{name}`"), restore.without(name))
+                .await?;
+        }
+        tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
+        Ok(())
+    }
+}

@@ -1,0 +1,144 @@
+//! Answers requests of other nodes about partitions that this node owns: it merges what they send, answers from what is
+//! durable, and refuses what belongs to an older epoch.
+
+use std::sync::Arc;
+
+use crate::coordinator::WriteRequest;
+use crate::{Keys, coordinator};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::{pulse, time};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Object, Update};
+use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Why, WireKey};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{Known, View, now_ms};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::{Pending, StoreError};
+
+/// A merge on its way to this node's disk.
+struct Merging {
+    place: IndexKey,
+    kind: Kind,
+    epoch: u64,
+    pending: Option<Pending>,
+}
+
+/// This node as an owner of keys.
+pub struct Replica {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    keys: Keys,
+    store: Arc<DiskStore>,
+}
+
+impl Replica {
+    #[must_use]
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self { cluster: runtime.cluster.clone(), control: runtime.control.clone(), keys, store: runtime.store.clone() }
+    }
+
+    /// What this node holds durably at a place.
+    pub fn holding(&self, place: &IndexKey) -> Holding {
+        let object = match self.store.read(place) {
+            Ok(Some(object)) => object,
+            Ok(None) => return Holding::Nothing,
+            Err(_damaged) => return Holding::Damaged,
+        };
+        let now_ms = time::wall_ms();
+        let bodies = object.live(now_ms).filter_map(|sibling| sibling.live(now_ms));
+        let (values, size) = bodies.fold((0, 0), |(values, size), (_, body)| (values + 1, size + body.0.len() as u64));
+        Holding::Object { digest: object.fingerprint(), size, values }
+    }
+
+    /// What is held, for people: owners only, so that what is left of a partition given up is not taken for a copy.
+    pub fn show(&self, view: &View, place: &WireKey) -> Response {
+        let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
+        let Some(Known { numbers, .. }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
+        if !view.assignment(place.partition()).is_owner(self.cluster.who.node, numbers) {
+            return Response::Refused(Why::NotOwner);
+        }
+        Response::Where(self.holding(&place))
+    }
+
+    /// What is durable at a place.
+    pub fn held(&self, place: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
+        let place = place.get().ok_or(Why::NotYet)?;
+        // What is damaged here is not served; others have it.
+        let object = self.store.read(&place).map_err(|_damaged| Why::NotYet)?;
+        Ok((place, object))
+    }
+
+    /// Merges objects that were sent at this time of the sender's steady clock, and returns when all are durable.
+    pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
+        let clocks = (sent_ms, now_ms());
+        let mut all: Vec<_> = merges.into_iter().map(|merge| self.start_merge(view, &merge, clocks)).collect();
+        // The newest record goes first, so that the task wakes once.
+        for one in all.iter_mut().rev() {
+            if let Some(pending) = one.as_mut().ok().and_then(|merging| merging.pending.take())
+                && pending.durable().await.is_err()
+            {
+                *one = Err(Merged::Refused);
+            }
+        }
+        let held = |Merging { place, kind, epoch, .. }| {
+            let newest = if kind == Kind::Lww { self.store.newest(&place) } else { Ok(None) };
+            let top = newest.map_err(|_damaged| Merged::Refused)?.and_then(|object| object.top());
+            Ok((place.partition(), epoch, top))
+        };
+        let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
+        // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
+        // object is not among that, and must not count under the old rules.
+        let (view, is_serving) = (self.control.view(), self.cluster.is_serving());
+        let outcome = |one| match one {
+            Ok((partition, epoch, _)) if view.assignment(partition).is_too_late(epoch) => Merged::Stale,
+            _ if !is_serving => Merged::Refused,
+            Ok((_, _, top)) => Merged::Held(top),
+            Err(refused) => refused,
+        };
+        all.into_iter().map(outcome).collect()
+    }
+
+    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Merging, Merged> {
+        let place = merge.place.get().ok_or(Merged::Refused)?;
+        if view.assignment(place.partition()).is_over(merge.epoch) {
+            return Err(Merged::Stale);
+        }
+        let Known { kind, .. } = view.bucket(place.bucket()).ok_or(Merged::Refused)?;
+        let mut object = merge.object.open(&place).map_err(|_damaged| Merged::Refused)?;
+        object.rebase(sent_ms, now_ms);
+        match self.store.merge(&place, &object, kind, merge.floor) {
+            Ok(pending) => Ok(Merging { place, kind, epoch: merge.epoch, pending }),
+            Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.store.floor(place.partition()))),
+            Err(_) => Err(Merged::Refused),
+        }
+    }
+
+    /// Does a write in another node's place: only an owner may, and a forward is never forwarded.
+    pub fn take_forward(&self, from: NodeId, view: &View, forwarded: Forwarded, deadline_ms: u64) -> Response {
+        // It may have waited while this process stood still: whoever sent it has gone on to another owner.
+        if pulse::just_stood_still() {
+            return Response::Refused(Why::NotYet);
+        }
+        let Forwarded { job, place, action, basis, condition, op, keyed, w } = forwarded;
+        let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
+        let Some(Known { kind, numbers }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
+        if !view.assignment(place.partition()).is_owner(self.cluster.who.node, numbers) {
+            return Response::Refused(Why::NotOwner);
+        }
+        let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
+        let op_until_ms = Some(now_ms() + time::millis(kept));
+        let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
+        let wanted = WriteRequest { place, update, w, deadline_ms, may_repeat: true };
+        let keys = self.keys.clone();
+        let cluster = Arc::clone(&self.cluster);
+        worker::spawn("forwarded write", async move {
+            let ended = coordinator::ended(keys.coordinate(wanted).await);
+            cluster.say(from, &Notice::Ended { job, ended });
+        });
+        Response::Received
+    }
+}

@@ -1,0 +1,519 @@
+//! Reads and writes of one key: turns options into an update, applies it to the key's partition, returns a receipt.
+//! A key that only this node owns is written and read here; one with several owners by [`coordinator`](super::coordinator).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use ringfort_proto::kv::map;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::Keys;
+use crate::coordinator::read::Level;
+use crate::coordinator::{Done, WriteRequest, bucket_gone};
+use crate::mint::{Minted, Rule, Version};
+use crate::strong::Written;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::{NodeId, OpId, PartitionId};
+use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::{checksum, rng, time};
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::bucket::NO_TTL;
+use ringfort_proto::kv::causal::{Context, token};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::kv::strong::operation::{self, Operation};
+use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::error::NodeError;
+
+/// Makes operation ids that nobody else makes: a random start and a count.
+pub struct OpIds {
+    start: u128,
+    count: AtomicU64,
+}
+
+impl OpIds {
+    /// A new series.
+    ///
+    /// # Errors
+    /// Where there is no entropy.
+    pub fn new() -> std::io::Result<Self> {
+        Ok(Self { start: rng::u128()?, count: AtomicU64::new(0) })
+    }
+
+    pub fn next(&self) -> OpId {
+        OpId(self.start.wrapping_add(u128::from(self.count.fetch_add(1, Ordering::Relaxed))))
+    }
+}
+
+/// How long a receipt waits for the number of values that stand side by side.
+const COUNT_BUDGET: Duration = Duration::from_millis(100);
+
+/// How a client wants a write done.
+#[derive(Debug, Clone, Default)]
+pub struct WriteOptions {
+    /// `Ringfort-Context`.
+    pub context: Option<String>,
+    /// `If-None-Match: *`.
+    pub if_absent: bool,
+    /// `If-Match`.
+    pub if_match: Option<Vec<String>>,
+    /// `Idempotency-Key`, with whatever tells one caller's keys from another's.
+    pub idempotency: Option<Vec<u8>>,
+    /// `?ttl=`.
+    pub ttl_ms: Option<u64>,
+    /// `?w=`.
+    pub w: Option<u8>,
+}
+
+/// From how many owners a client wants to hear.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Consistency {
+    /// One, the nearest that is synced: fast, and perhaps stale.
+    Local,
+    /// As many as the bucket says.
+    #[default]
+    Quorum,
+    All,
+}
+
+/// How a client wants a read done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReadOptions {
+    /// `?r=`.
+    pub r: Option<u8>,
+    /// `?consistency=`.
+    pub consistency: Consistency,
+}
+
+/// The answer to a write that is on disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Receipt {
+    /// Always `ok`.
+    pub outcome: &'static str,
+    /// For the next write by whoever saw this one only.
+    pub context: String,
+    /// Owners on whose disk it is.
+    pub acked_by: Vec<NodeId>,
+    pub owners: Vec<NodeId>,
+    /// It is synced, not only written.
+    pub synced: bool,
+    pub at: String,
+    /// How many values stand side by side now, where others wrote at the same moment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub siblings: Option<usize>,
+    /// A later read may miss it, by the bucket's own numbers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub weak: bool,
+    /// Of the value that was stored in a strong bucket, for the next condition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etag: Option<String>,
+}
+
+/// One value of a read.
+#[derive(Debug, Clone)]
+pub struct Value {
+    pub object: Arc<Object>,
+    /// `Ringfort-Context`.
+    pub context: String,
+    /// The wall clock the read went by.
+    pub now_ms: u64,
+    /// The strong fields of a record that this read does not give.
+    pub unavailable: Vec<String>,
+}
+
+/// Where a key lies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyOwners {
+    /// The slice of the ring.
+    pub partition: PartitionId,
+    /// The nodes that keep it.
+    pub owners: Vec<NodeId>,
+}
+
+impl Keys {
+    /// Stores a value. Returns when it is on disk.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put(
+        &self,
+        bucket: &str,
+        key: Key,
+        action: Action,
+        options: WriteOptions,
+    ) -> Result<Receipt, NodeError> {
+        let view = self.0.control.view_with(bucket).await?;
+        view.check_writable(bucket)?;
+        let bucket = view.named(bucket)?;
+        if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
+            return Box::pin(self.put_record(&view, bucket, &key, action, options)).await;
+        }
+        self.put_into(&view, bucket, &key, action, options).await
+    }
+
+    /// Checks `?w=`, and returns the owners.
+    pub(super) fn check_write(
+        view: &View,
+        bucket: &Bucket,
+        place: &IndexKey,
+        options: &WriteOptions,
+    ) -> Result<Vec<NodeId>, NodeError> {
+        let owners = owners_of(view, bucket, place);
+        if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w) {
+            let reason = "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
+            return Err(NodeError::OutOfRange { field: "w", reason });
+        }
+        check_raised("w", options.w, bucket.definition.w, bucket.definition.n, owners.len()).map(|()| owners)
+    }
+
+    pub(super) async fn put_into(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        action: Action,
+        options: WriteOptions,
+    ) -> Result<Receipt, NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        let owners = Self::check_write(view, bucket, &place, &options)?;
+        let w = options.w;
+        let update = self.update_of(bucket, &place, action, options)?;
+        let (Done { context, stamp, acked_by }, etag, siblings) = if bucket.definition.kind.is_strong() {
+            let stores = update.action != Action::Delete;
+            let (done, etag) = Box::pin(self.write_strong(&place, update)).await?;
+            (done, stores.then_some(etag), None)
+        } else {
+            let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
+            let (deadline_ms, counts) = (wanted.deadline_ms, bucket.definition.kind == Kind::Siblings);
+            let done = self.write(view, wanted).await?;
+            (done, None, if counts { Box::pin(self.count_siblings(&place, deadline_ms)).await } else { None })
+        };
+        Ok(Receipt {
+            outcome: "ok",
+            context: token::encode(&self.0.context_secret, &place, &context),
+            acked_by,
+            owners,
+            synced: true,
+            at: time::rfc3339(stamp.0 >> 16),
+            siblings,
+            weak: bucket.definition.is_weak(),
+            etag,
+        })
+    }
+
+    /// Writes a strong key. Returns also the ETag of the new value.
+    pub async fn write_strong(&self, place: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
+        let Update { action, condition, op, keyed, .. } = update;
+        match action {
+            Action::Put { ttl_ms: Some(_), .. } => {
+                return Err(NodeError::OutOfRange { field: "ttl", reason: NO_TTL.to_owned() });
+            }
+            Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
+            Action::Delete => {}
+        }
+        let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
+        let Written { dot, stamp, accepted_by } = self.0.strong.write(place, operation).await?;
+        let mut context = Context::new();
+        context.add(dot);
+        Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
+    }
+
+    /// Reads a strong key, in the form that other kinds have.
+    pub(super) async fn read_strong(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        Ok(self.0.strong.read(place).await?.map(|value| Arc::new(cell::plain(value))))
+    }
+
+    /// Stores a value in a bucket that no request can name.
+    pub async fn put_internal(&self, view: &View, bucket: &Bucket, key: &Key, action: Action) -> Result<(), NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        let update = self.update_of(bucket, &place, action, WriteOptions::default())?;
+        self.write(view, WriteRequest::new(place, update, None)).await.map(drop)
+    }
+
+    /// Replaces some siblings of a key in a bucket that no request can name.
+    pub async fn replace_internal(
+        &self,
+        bucket: &str,
+        place: &IndexKey,
+        action: Action,
+        replaced: Context,
+    ) -> Result<(), NodeError> {
+        let view = self.view();
+        let bucket = view.state.buckets.get(bucket).ok_or_else(|| bucket_gone(place))?;
+        let update = Update {
+            basis: Basis::Read(Some(replaced)),
+            ..self.update_of(bucket, place, action, WriteOptions::default())?
+        };
+        self.write(&view, WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, None) })
+            .await
+            .map(drop)
+    }
+
+    /// Reads a value of a bucket that no request can name.
+    pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
+        let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
+        let (object, wall_ms) = (self.read_place(&IndexKey::new(id, key), None).await?, time::wall_ms());
+        Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
+    }
+
+    /// What a read quorum holds of a place, perhaps together with one certain owner.
+    pub async fn read_place(
+        &self,
+        place: &IndexKey,
+        including: Option<NodeId>,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
+        // It needs no certain owner: a linearizable read settles whatever any owner has accepted before.
+        if self.is_strong(place) {
+            return Box::pin(self.read_strong(place)).await;
+        }
+        if self.is_alone(self.view().assignment(place.partition())) {
+            return Ok(self.0.store.read(place)?);
+        }
+        self.read_object(place, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET))
+            .await
+    }
+
+    /// How many values the nearest owner has of a key, where there are several.
+    async fn count_siblings(&self, place: &IndexKey, deadline_ms: u64) -> Option<usize> {
+        // The write is done: nobody waits long for a count.
+        let object = timeout(COUNT_BUDGET, self.read_one(place, deadline_ms)).await.ok()?.ok()??;
+        Some(object.live(time::wall_ms()).count()).filter(|count| *count > 1)
+    }
+
+    /// Writes here, over the owners, or at one of them.
+    pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
+        let place = &wanted.place;
+        let assignment = view.assignment(place.partition());
+        let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
+        if known.kind.is_strong() {
+            return Ok(Box::pin(self.write_strong(&wanted.place, wanted.update)).await?.0);
+        }
+        let me = self.me();
+        let stored_here = self.is_alone(assignment);
+        // A busy record may have forgotten the operation by the time of a second try, and an add would count twice.
+        let is_once = matches!(wanted.update.action, Action::Patch(_)) && !wanted.update.keyed;
+        if stored_here {
+            if is_once {
+                wanted.update.never_repeats();
+            }
+            let Minted { version, pending } = self.mint(view, place, &wanted.update, Rule::Always)?;
+            let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
+            if let Some(pending) = pending {
+                pending.durable().await?;
+            }
+            // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
+            if self.view().assignment(place.partition()).epoch == assignment.epoch {
+                return Ok(Done { context, stamp, acked_by: vec![me] });
+            }
+            if is_once {
+                return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
+            }
+        }
+        let written = if !self.0.cluster.is_serving() || !assignment.is_owner(me, known.numbers) {
+            Box::pin(self.forward(&wanted)).await
+        } else {
+            if !wanted.may_repeat && !stored_here {
+                wanted.update.never_repeats();
+            }
+            self.coordinate(wanted).await
+        };
+        match written {
+            // It is on this disk already: nobody can say any more that nothing was changed.
+            Err(NodeError::OutcomeUnknown { .. }) | Ok(_) => written,
+            Err(_) if stored_here => Err(NodeError::OutcomeUnknown { acked_by: vec![me] }),
+            Err(_) => written,
+        }
+    }
+
+    /// Whether this node is among the owners of a place.
+    pub fn owns(&self, place: &IndexKey) -> bool {
+        let view = self.view();
+        let known = view.bucket(place.bucket());
+        known.is_some_and(|known| view.assignment(place.partition()).is_owner(self.me(), known.numbers))
+    }
+
+    /// Whether this node is the only one that has to do with a partition.
+    pub fn is_alone(&self, assignment: &Assignment) -> bool {
+        let me = self.me();
+        assignment.next.is_none()
+            && assignment.now.owners == [me]
+            && assignment.now.is_synced(me)
+            && self.0.cluster.is_serving()
+    }
+
+    /// What names exactly the live values of a key, for [`Keys::put_unchanged`]; empty where there is none.
+    #[must_use]
+    pub fn state_of(value: Option<&Value>) -> String {
+        let some = value.filter(|value| value.object.live(value.now_ms).next().is_some());
+        some.map(|value| value.object.etag(value.now_ms)).unwrap_or_default()
+    }
+
+    /// Stores or deletes where the key's live values are still those of `state`, as a person saw them. In an lww or map bucket,
+    /// which keeps no condition, it is looked at just before: of two at the same moment the later one stays.
+    ///
+    /// # Errors
+    /// [`NodeError`]; [`Refusal::ConditionFailed`] where somebody else changed them.
+    pub async fn put_unchanged(
+        &self,
+        bucket: &str,
+        key: Key,
+        action: Action,
+        state: String,
+        options: WriteOptions,
+    ) -> Result<Receipt, NodeError> {
+        let options = match self.0.control.view_with(bucket).await?.named(bucket)?.definition.kind {
+            Kind::Lww | Kind::Map => {
+                if Self::state_of(self.get(bucket, &key, ReadOptions::default()).await?.as_ref()) != state {
+                    return Err(Refusal::ConditionFailed.into());
+                }
+                options
+            }
+            Kind::Siblings | Kind::Strong | Kind::Register if state.is_empty() => {
+                WriteOptions { if_absent: true, ..options }
+            }
+            Kind::Siblings | Kind::Strong | Kind::Register => WriteOptions { if_match: Some(vec![state]), ..options },
+        };
+        self.put(bucket, key, action, options).await
+    }
+
+    pub fn update_of(
+        &self,
+        bucket: &Bucket,
+        place: &IndexKey,
+        action: Action,
+        options: WriteOptions,
+    ) -> Result<Update, NodeError> {
+        let read = options.context.map(|text| token::decode(&self.0.context_secret, place, &text)).transpose()?;
+        let condition = match (options.if_absent, options.if_match) {
+            (true, _) => Condition::Absent,
+            (false, Some(etags)) => Condition::Matches(etags),
+            (false, None) => Condition::None,
+        };
+        let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
+        let (op, keyed, lives) = match options.idempotency {
+            Some(name) => {
+                let id = checksum::sha256_16(&[&self.view().operation_scope(place), b"\0", &name]);
+                (OpId(u128::from_le_bytes(id)), true, KEYED_OP_TTL)
+            }
+            None => (self.0.ops.next(), false, OPERATION_BUDGET),
+        };
+        let op_until_ms = Some(time::steady_ms().0.saturating_add(time::millis(lives)));
+        let basis = read.map_or(Basis::Current, |read| Basis::Read(Some(read)));
+        Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
+    }
+
+    /// Reads what enough owners hold durably of a key; `None` where there is no live value.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
+        let view = self.0.control.view_with(bucket).await?;
+        let bucket = view.named(bucket)?;
+        if bucket.definition.kind == Kind::Map {
+            return Box::pin(self.get_record(&view, bucket, key, options)).await;
+        }
+        self.get_from(&view, bucket, key, options).await
+    }
+
+    /// The same without the strong fields of a record, which a watch does not see.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
+        let view = self.0.control.view_with(bucket).await?;
+        self.get_from(&view, view.named(bucket)?, key, ReadOptions::default()).await
+    }
+
+    pub(super) async fn get_from(
+        &self,
+        view: &View,
+        bucket: &Bucket,
+        key: &Key,
+        options: ReadOptions,
+    ) -> Result<Option<Value>, NodeError> {
+        let place = IndexKey::new(bucket.id, key);
+        if options.r.is_some() && !bucket.definition.kind.is_strong() {
+            let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
+            check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
+        }
+        let object = if bucket.definition.kind.is_strong() {
+            Box::pin(self.read_strong(&place)).await?
+        } else if self.is_alone(view.assignment(place.partition())) {
+            self.0.store.read(&place)?
+        } else if bucket.definition.kind == Kind::Map
+            && bucket.definition.is_weak()
+            && options == ReadOptions::default()
+        {
+            Box::pin(self.read_weak_record(&place)).await?
+        } else {
+            let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
+            let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
+            match options.consistency {
+                Consistency::Local => self.read_one(&place, deadline_ms).await?,
+                Consistency::Quorum | Consistency::All => self.read_object(&place, level, deadline_ms).await?,
+            }
+        };
+        Ok(object.map(|object| self.value_of(&place, object)))
+    }
+
+    /// Whether a key held this object at some moment at or after the one at which it held `known`.
+    pub fn is_not_older(&self, place: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
+        match known {
+            Some(known) if object.context.includes(&known.context) => true,
+            // A strong key that is absent tells nothing of its past.
+            None => !self.is_strong(place),
+            Some(known) => self.is_strong(place) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
+        }
+    }
+
+    pub fn value_of(&self, place: &IndexKey, object: Arc<Object>) -> Value {
+        let encode = |context| token::encode(&self.0.context_secret, place, context);
+        let (context, unavailable) = if map::top(&object).is_some() {
+            (
+                encode(&map::client_context(&object)),
+                self.view().state.schema(place.bucket()).strong.iter().cloned().collect(),
+            )
+        } else {
+            (encode(&object.context), Vec::new())
+        };
+        Value { object, context, now_ms: time::wall_ms(), unavailable }
+    }
+
+    /// Where a key lies.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub fn place_of(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
+        let view = self.view();
+        let bucket = view.named(bucket)?;
+        let place = IndexKey::new(bucket.id, key);
+        Ok(KeyOwners { partition: place.partition(), owners: owners_of(&view, bucket, &place) })
+    }
+}
+
+/// Those that keep a key.
+fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
+    view.assignment(place.partition()).write_owners(bucket.numbers).collect()
+}
+
+/// `?w=` and `?r=` may only raise.
+fn check_raised(field: &'static str, asked: Option<u8>, least: u8, most: u8, owners: usize) -> Result<(), NodeError> {
+    match asked {
+        Some(asked) if asked < least || asked > most => Err(NodeError::OutOfRange {
+            field,
+            reason: format!("{asked} is not within {least} to {most}; it may only raise the bucket's number"),
+        }),
+        // With fewer nodes than N all of them are owners and the bucket's numbers become their majority; a number
+        // above the bucket's is meant literally.
+        Some(asked) if asked > least && usize::from(asked) > owners => {
+            Err(NodeError::NoQuorum { wanted: asked, owners: u8::try_from(owners).unwrap_or(u8::MAX) })
+        }
+        Some(_) | None => Ok(()),
+    }
+}

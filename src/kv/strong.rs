@@ -1,0 +1,359 @@
+//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node has a
+//! [`queue`], which proposes them. The [`courier`] takes the questions of all keys to their owners, where the [`acceptor`] answers.
+
+mod acceptor;
+mod courier;
+mod queue;
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+
+use crate::coordinator::bucket_gone;
+use acceptor::Acceptor;
+use courier::{Courier, Heard, Letter, Reply};
+use queue::{Ending, Mail, Push, Ticket};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::limits::REPLICAS_MAX;
+use ringfort_base::{pulse, time};
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::{Action, Sibling, Stamp};
+use ringfort_proto::kv::strong::Rules;
+use ringfort_proto::kv::strong::cell::{self, Ballot};
+use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
+use ringfort_proto::kv::strong::proposer::End;
+use ringfort_proto::kv::strong::read::{Glance, Verdict};
+use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
+use ringfort_proto::message::{self, Response, Why, WireKey};
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms, rule};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_store::partition::open::DiskStore;
+
+/// How long a request waits for a majority that is out of reach.
+const NO_MAJORITY_MS: u64 = 1500;
+/// How long it waits for one that is slow. A node that has handed it over waits a little longer.
+const SLOW_MAJORITY_MS: u64 = (OPERATION_BUDGET.as_secs() - 1) * 1000;
+/// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would time out together.
+const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
+const LARGE_BYTES_MIN: usize = 16 * 1024;
+/// How long a node hands the requests of a key over at once, after it has met a rival there.
+const CONTENDED_MS: u64 = 1000;
+/// A node from which nothing came for this long is out of reach. Connections ping twice as often.
+const HEARD_WITHIN: Duration = Duration::from_secs(1);
+/// How often a request that waits long checks that it waits for nodes within reach.
+const CHECK_EVERY_MS: u64 = 250;
+/// A doubt is mostly a write under way. A read waits this long for its end, because a proposal would defeat it.
+const DOUBT_PAUSE: Duration = Duration::from_millis(2);
+
+pub struct Strong {
+    store: Arc<DiskStore>,
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    acceptor: Arc<Acceptor>,
+    courier: Courier,
+    queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
+    /// Until when the requests of a key are handed over.
+    contended: Mutex<HashMap<IndexKey, u64>>,
+    /// The last dot that a proposal of this process has reserved.
+    dots: AtomicU64,
+    large: Semaphore,
+    counts: Counts,
+}
+
+#[derive(Default)]
+struct Counts {
+    proposals: AtomicU64,
+    rejections: AtomicU64,
+    hand_overs: AtomicU64,
+    failures: AtomicU64,
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// A write that the owners have agreed on.
+pub struct Written {
+    pub dot: Dot,
+    pub stamp: Stamp,
+    pub(crate) accepted_by: Vec<NodeId>,
+}
+
+/// Who must answer for a key, and in which epoch; none if its bucket is gone.
+fn rules_of(view: &View, place: &IndexKey) -> Option<(Rules, u64)> {
+    let (numbers, assignment) = (view.bucket(place.bucket())?.numbers, view.assignment(place.partition()));
+    let rules =
+        Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) };
+    Some((rules, assignment.epoch))
+}
+
+impl Strong {
+    pub fn new(runtime: &Runtime) -> Self {
+        let acceptor = Arc::new(Acceptor::new(
+            Arc::clone(&runtime.store),
+            Arc::clone(&runtime.control),
+            Arc::clone(&runtime.cluster),
+        ));
+        let courier = Courier::new(Arc::clone(&acceptor));
+        Self {
+            store: runtime.store.clone(),
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            acceptor,
+            courier,
+            queues: Default::default(),
+            contended: Default::default(),
+            dots: Default::default(),
+            large: Semaphore::new(LARGE_BYTES_AT_ONCE),
+            counts: Default::default(),
+        }
+    }
+
+    pub async fn read(self: &Arc<Self>, place: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+        let began_ms = now_ms();
+        let mut verdict = self.glance(place).await?;
+        if verdict == Verdict::Doubt && !self.is_contended(place) {
+            sleep(DOUBT_PAUSE).await;
+            verdict = self.glance(place).await?;
+        }
+        if let Verdict::Chosen(object) = verdict {
+            return Ok(object.and_then(|object| object.siblings.get(2).cloned()));
+        }
+        match Box::pin(self.decide(place, Operation::Read, began_ms)).await? {
+            (Outcome::Found(value), _) => Ok(value),
+            (Outcome::Written { .. } | Outcome::Refused(..), _) => Err(NodeError::Unknown),
+        }
+    }
+
+    pub async fn write(self: &Arc<Self>, place: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
+        let began_ms = now_ms();
+        let _room = match &operation {
+            Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
+                Some(Box::pin(self.room(place, body.0.len(), began_ms)).await?)
+            }
+            Operation::Write { .. } | Operation::Read => None,
+        };
+        match self.decide(place, operation, began_ms).await? {
+            (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
+            (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
+            (Outcome::Found(_), _) => Err(NodeError::Unknown),
+        }
+    }
+
+    /// Waits in line with other large values. It leaves a third of the request's time for the proposal.
+    async fn room(&self, place: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
+        let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
+        loop {
+            if let Ok(permit) = timeout(Duration::from_millis(CHECK_EVERY_MS), &mut turn).await {
+                return permit.map_err(|_closed| NodeError::Stopping);
+            }
+            match now_ms() - began_ms {
+                waited_ms if waited_ms >= SLOW_MAJORITY_MS / 3 * 2 => return Err(NodeError::Busy),
+                NO_MAJORITY_MS.. if !self.reaches_majority(place, &[]) => return Err(self.why_failed(place)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads in one round.
+    async fn glance(&self, place: &IndexKey) -> Result<Verdict, NodeError> {
+        let (rules, epoch) = rules_of(&self.control.view(), place).ok_or_else(|| bucket_gone(place))?;
+        let (me, owners) = (self.cluster.who.node, rules.owners());
+        let (mut core, mut known) = (Glance::new(rules, now_ms()), None);
+        if owners.contains(&me) {
+            let verdict = match self.acceptor.look_here(place, epoch) {
+                Ok(own) => {
+                    known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
+                    core.holds(me, own, now_ms())
+                }
+                Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => return Err(damaged),
+                Err(_) => core.fails(me, now_ms()),
+            };
+            if let Some(verdict) = verdict {
+                return Ok(verdict);
+            }
+        }
+        let step = Step::Look { known: known.as_deref().and_then(|own| cell::settled(Some(own))) };
+        let question = Question { place: WireKey::from(place), epoch, floor: 0, step };
+        let (to, (back, mut replies)) =
+            (owners.into_iter().filter(|owner| *owner != me).collect(), mpsc::channel(2 * usize::from(REPLICAS_MAX)));
+        self.courier.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
+        while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) =
+            timeout(Duration::from_millis(core.until_ms().saturating_sub(now_ms())), replies.recv()).await
+        {
+            let verdict = if let Heard::Holds(object) = heard {
+                core.holds(from, object, now_ms())
+            } else {
+                core.fails(from, now_ms())
+            };
+            if let Some(verdict) = verdict {
+                return Ok(verdict);
+            }
+        }
+        Ok(Verdict::Doubt)
+    }
+
+    /// Has an operation go through a proposal, here or at the key's first owner.
+    async fn decide(
+        self: &Arc<Self>,
+        place: &IndexKey,
+        operation: Operation,
+        began_ms: u64,
+    ) -> Result<(Outcome, Vec<NodeId>), NodeError> {
+        let mut ending = self.enqueue(place, operation.into(), began_ms, false).await;
+        if let Some(Ending::HandOver(to, request)) = ending {
+            ending = match Box::pin(self.hand_over(to, place, &request)).await {
+                Ok(decided) => Some(Ending::Decided(decided)),
+                Err(NotAnswered::Silent) if request.operation != Operation::Read => None,
+                Err(_) => self.enqueue(place, *request, began_ms, true).await,
+            };
+        }
+        let error = match ending {
+            Some(Ending::Decided(Decided { end: End::Done(outcome), accepted_by, .. })) => {
+                return Ok((outcome, accepted_by));
+            }
+            Some(Ending::Decided(Decided { end: End::Failed, .. })) => self.why_failed(place),
+            _ if self.control.view().bucket(place.bucket()).is_none() => bucket_gone(place),
+            Some(_) | None => NodeError::OutcomeUnknown { acked_by: Vec::new() },
+        };
+        count(&self.counts.failures);
+        Err(error)
+    }
+
+    fn why_failed(&self, place: &IndexKey) -> NodeError {
+        let Some((rules, _)) = rules_of(&self.control.view(), place) else { return bucket_gone(place) };
+        let (need, reached) =
+            (rules.reads.need, rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count());
+        match self.store.read(place) {
+            Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
+            // Owners within reach may have refused, so it is not known which of them are to blame.
+            Ok(_) | Err(_) => NodeError::TooFewOwners { answered: reached.min(need.saturating_sub(1)), need },
+        }
+    }
+
+    /// None if the queue has ended without an answer.
+    async fn enqueue(
+        self: &Arc<Self>,
+        place: &IndexKey,
+        request: Request,
+        began_ms: u64,
+        stays: bool,
+    ) -> Option<Ending> {
+        let (tell, told) = oneshot::channel();
+        let ticket = Ticket { tell, began_ms, writes: request.operation != Operation::Read };
+        queue::push(self, place, Push { ticket, request, stays });
+        told.await.ok()
+    }
+
+    async fn hand_over(&self, to: NodeId, place: &IndexKey, request: &Request) -> Result<Decided, NotAnswered> {
+        count(&self.counts.hand_overs);
+        let request = message::Request::HandOver { place: WireKey::from(place), request: Box::new(request.clone()) };
+        let body = self.cluster.question_at(&self.control.view(), place.partition(), 0, CHECK_EVERY_MS, request);
+        let mut answer = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
+        let frame = loop {
+            match timeout(Duration::from_millis(CHECK_EVERY_MS), &mut answer).await {
+                Ok(frame) => break frame?,
+                // A further proposal of this node would hide whether an earlier try of the request took effect.
+                Err(_) if self.reaches(to) => self.note_rival(place),
+                Err(_) => return Err(NotAnswered::Silent),
+            }
+        };
+        let Response::Decided(decided) = frame.response else { return Err(NotAnswered::NotSent) };
+        if decided.was_crowded {
+            self.note_rival(place);
+        }
+        Ok(*decided)
+    }
+
+    /// Proposes a request of another node.
+    pub async fn take_over(self: &Arc<Self>, place: &WireKey, request: Request) -> Response {
+        // After a pause of this process the sender has given up, and its client may have written again.
+        let Some(place) = place.get().filter(|_| !pulse::just_stood_still()) else {
+            return Response::Refused(Why::NotYet);
+        };
+        let decided = match self.enqueue(&place, request, now_ms(), true).await {
+            Some(Ending::Decided(decided)) => decided,
+            Some(Ending::HandOver(..)) | None => {
+                Decided { end: End::Unknown, accepted_by: Vec::new(), was_crowded: false }
+            }
+        };
+        Response::Decided(Box::new(decided))
+    }
+
+    /// Answers questions that another node sent at this time of its steady clock.
+    pub async fn answer(&self, mut questions: Vec<Question>, sent_ms: u64) -> Response {
+        for question in &mut questions {
+            if let Step::Accept(proposal) = &mut question.step {
+                proposal.rebase(sent_ms, now_ms());
+            }
+        }
+        Response::Votes(self.acceptor.answer(questions).await)
+    }
+
+    fn reaches(&self, node: NodeId) -> bool {
+        node == self.cluster.who.node
+            || self.cluster.wire().and_then(|wire| wire.heard_ago(node)).is_some_and(|ago| ago < HEARD_WITHIN)
+    }
+
+    fn reaches_majority(&self, place: &IndexKey, without: &[NodeId]) -> bool {
+        rules_of(&self.control.view(), place).is_some_and(|(rules, _)| {
+            let mut owners = rules.owners();
+            owners.retain(|owner| self.reaches(*owner) && !without.contains(owner));
+            rules.can_read(&owners)
+        })
+    }
+
+    /// Another node that proposes for a contended key; none if this one does.
+    fn first_owner(&self, place: &IndexKey) -> Option<NodeId> {
+        let ((rules, _), sight, me) =
+            (rules_of(&self.control.view(), place)?, self.cluster.sight(), self.cluster.who.node);
+        let is_up = |node| sight.get(&node).is_some_and(|peer| peer.status == Status::Up);
+        let is_live =
+            |node: &NodeId| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node));
+        rules.reads.owners.into_iter().find(is_live).filter(|first| *first != me)
+    }
+
+    fn is_contended(&self, place: &IndexKey) -> bool {
+        self.contended.lock().get(place).is_some_and(|until_ms| *until_ms > now_ms())
+    }
+
+    fn note_rival(&self, place: &IndexKey) {
+        let (mut contended, now_ms) = (self.contended.lock(), time::steady_ms().0);
+        if contended.len() == contended.capacity() {
+            contended.retain(|_, until_ms| *until_ms > now_ms);
+        }
+        contended.insert(place.clone(), now_ms + CONTENDED_MS);
+    }
+}
+
+impl Subsystem for Strong {
+    fn gauges(&self) -> Vec<Gauge> {
+        let Counts { proposals, rejections, hand_overs, failures } = &self.counts;
+        [
+            ("ringfort_strong_proposals_total", "Proposals for strong keys.", proposals),
+            ("ringfort_strong_rejections_total", "Votes against a proposal, because another came later.", rejections),
+            (
+                "ringfort_strong_hand_overs_total",
+                "Requests that went to the first owner of a contended key.",
+                hand_overs,
+            ),
+            ("ringfort_strong_failures_total", "Requests for strong keys that found no majority in time.", failures),
+        ]
+        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .into()
+    }
+}

@@ -1,0 +1,114 @@
+//! Answers proposers and readers as an owner of strong keys. Questions of this node take the same way as those of others.
+
+use std::sync::Arc;
+
+use ringfort_base::id::PartitionId;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::strong::cell;
+use ringfort_proto::kv::strong::wire::{Answer, Question, Step};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::{Decision, Pending, StoreError};
+
+/// Of the cells in one answer. Further questions fail, and are asked again.
+const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+pub(super) struct Acceptor {
+    store: Arc<DiskStore>,
+    pub(super) control: Arc<Control>,
+    pub(super) cluster: Arc<Cluster>,
+}
+
+/// An answer that may be given once its record is durable.
+struct Vote {
+    partition: PartitionId,
+    epoch: u64,
+    pending: Option<Pending>,
+    answer: Answer,
+}
+
+impl Acceptor {
+    pub(super) fn new(store: Arc<DiskStore>, control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
+        Self { store, control, cluster }
+    }
+
+    /// The durable cell, if this node may answer in that epoch.
+    pub(super) fn look_here(&self, place: &IndexKey, epoch: u64) -> Result<Option<Arc<Object>>, NodeError> {
+        let was_serving = self.cluster.is_serving();
+        let held = self.store.read(place)?;
+        let is_late = self.control.view().assignment(place.partition()).is_too_late(epoch);
+        if is_late || !was_serving || !self.cluster.is_serving() { Err(NodeError::Busy) } else { Ok(held) }
+    }
+
+    /// Returns when all promises and proposals that it answers for are durable.
+    pub(super) async fn answer(&self, questions: Vec<Question>) -> Vec<Answer> {
+        let (view, is_serving, mut bytes) = (self.control.view(), self.cluster.is_serving(), 0);
+        let begin = |question| {
+            let vote =
+                if is_serving && bytes < ANSWER_BYTES_MAX { self.vote(&view, question) } else { Err(Answer::Failed) };
+            if let Ok(Vote { answer: Answer::Holds(Some(object)), .. }) = &vote {
+                bytes += object.bytes_about();
+            }
+            vote
+        };
+        let mut votes: Vec<_> = questions.into_iter().map(begin).collect();
+        // The newest record goes first, so that the task wakes once.
+        for vote in votes.iter_mut().rev() {
+            if let Some(pending) = vote.as_mut().ok().and_then(|vote| vote.pending.take())
+                && pending.durable().await.is_err()
+            {
+                *vote = Err(Answer::Failed);
+            }
+        }
+        // Meanwhile this node may have given a partition's new owners all that it had, without this vote.
+        let (view, is_serving) = (self.control.view(), self.cluster.is_serving());
+        let end = |vote: Result<Vote, Answer>| match vote {
+            Ok(vote) if view.assignment(vote.partition).is_too_late(vote.epoch) => Answer::Outdated { floor: 0 },
+            Ok(_) if !is_serving => Answer::Failed,
+            Ok(Vote { answer, .. }) | Err(answer) => answer,
+        };
+        votes.into_iter().map(end).collect()
+    }
+
+    fn vote(&self, view: &View, Question { place, epoch, floor, step }: Question) -> Result<Vote, Answer> {
+        let place = place.get().ok_or(Answer::Failed)?;
+        let partition = place.partition();
+        if view.assignment(partition).is_over(epoch) {
+            return Err(Answer::Outdated { floor: 0 });
+        }
+        view.bucket(place.bucket()).filter(|known| known.kind.is_strong()).ok_or(Answer::Failed)?;
+        let voted = match step {
+            Step::Look { known } => self.store.read(&place).map(|held| {
+                let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
+                (
+                    None,
+                    if is_known { Answer::HoldsKnown } else { Answer::Holds(held.as_deref().cloned().map(Box::new)) },
+                )
+            }),
+            Step::Prepare { ballot, known } => {
+                self.store.vote(&place, floor, |held, next| match cell::promise(held, ballot, next.above) {
+                    Ok(object) => {
+                        let is_known = known == Some(cell::ballots(Some(&object)).1);
+                        let answer =
+                            if is_known { Answer::HoldsKnown } else { Answer::Holds(Some(Box::new(object.clone()))) };
+                        Decision::Store(Arc::new(object), answer)
+                    }
+                    Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
+                })
+            }
+            Step::Accept(proposal) => self.store.vote(&place, floor, |held, _| match cell::accept(held, &proposal) {
+                Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
+                Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
+            }),
+        };
+        match voted {
+            Ok((pending, answer)) => Ok(Vote { partition, epoch, pending, answer }),
+            Err(StoreError::BelowFloor) => Err(Answer::Outdated { floor: self.store.floor(partition) }),
+            Err(_) => Err(Answer::Failed),
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Takes the questions about strong keys to their owners. Those that are asked at the same moment share one message to each
+//! owner, and one sync there. Reads travel apart, so that they wait for no sync.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+
+use super::acceptor::Acceptor;
+use super::queue::Mail;
+use crate::coordinator::batcher::{Batcher, Turn};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time;
+use ringfort_proto::kv::object::{Object, Stamp};
+use ringfort_proto::kv::quorum::Owners;
+use ringfort_proto::kv::strong::cell::Ballot;
+use ringfort_proto::kv::strong::wire::{Answer, Question, Step};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
+use ringfort_runtime::worker;
+
+/// Of the questions in one message. A larger one goes alone.
+const MESSAGE_BYTES: usize = 128 * 1024;
+
+pub(super) struct Letter {
+    pub(super) to: Owners,
+    pub(super) question: Question,
+    /// Comes back with each reply.
+    pub(super) ballot: Ballot,
+    /// The cell that the question names as known.
+    pub(super) known: Option<Arc<Object>>,
+    pub(super) back: mpsc::Sender<Mail>,
+}
+
+pub(super) struct Reply {
+    pub(super) from: NodeId,
+    pub(super) ballot: Ballot,
+    pub(super) heard: Heard,
+}
+
+/// An [`Answer`] as the cores need it.
+pub(super) enum Heard {
+    Holds(Option<Arc<Object>>),
+    Accepted,
+    Rejected(Stamp),
+    Failed,
+    /// No answer came, which may be a matter of load.
+    Silent,
+    /// With the index of the owner's view.
+    Outdated {
+        view: u64,
+        floor: u64,
+    },
+}
+
+/// An owner's answers to one message; none if it gave none.
+struct Answers {
+    from: NodeId,
+    /// The positions of the letters in their batch.
+    letters: Vec<usize>,
+    answers: Vec<Answer>,
+    view: u64,
+    steady_ms: Option<u64>,
+}
+
+pub(super) struct Courier {
+    acceptor: Arc<Acceptor>,
+    looks: Batcher<Letter>,
+    votes: Batcher<Letter>,
+}
+
+impl Courier {
+    pub(super) fn new(acceptor: Arc<Acceptor>) -> Self {
+        Self { acceptor, looks: Batcher::default(), votes: Batcher::default() }
+    }
+
+    /// Each owner's reply follows, at the latest after [`ANSWER_BUDGET`].
+    pub(super) fn send(&self, letter: Letter) {
+        let batcher = if matches!(letter.question.step, Step::Look { .. }) { &self.looks } else { &self.votes };
+        let Some(claim) = batcher.push(letter) else { return };
+        let acceptor = Arc::clone(&self.acceptor);
+        worker::spawn("votes", async move {
+            let (letters, turn) = claim.start().await;
+            deliver(&acceptor, &letters, turn).await;
+        });
+    }
+}
+
+async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
+    let me = acceptor.cluster.who.node;
+    let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
+    for (at, letter) in letters.iter().enumerate() {
+        let more = letter.question.bytes_about();
+        for owner in &letter.to {
+            let all = messages.entry(*owner).or_default();
+            match all.last_mut().filter(|(bytes, _)| bytes + more <= MESSAGE_BYTES) {
+                Some((bytes, positions)) => {
+                    *bytes += more;
+                    positions.push(at);
+                }
+                None => all.push((more, vec![at])),
+            }
+        }
+    }
+    let mut waits = FuturesUnordered::new();
+    for (owner, all) in messages {
+        for (_, positions) in all {
+            let questions = positions.iter().filter_map(|at| letters.get(*at)).map(|it| it.question.clone()).collect();
+            waits.push(ask(acceptor, owner, positions, questions));
+        }
+    }
+    while let Some(Answers { from, letters: positions, answers, view, steady_ms }) = waits.next().await {
+        // The first answer of another owner mostly completes the majority. Until then the next batch grows.
+        if from != me && steady_ms.is_some() {
+            drop(turn.take());
+        }
+        let mut answers = answers.into_iter();
+        for letter in positions.into_iter().filter_map(|at| letters.get(at)) {
+            let heard = hear(answers.next(), letter, view, steady_ms);
+            if from != me
+                && matches!((&letter.question.step, &heard), (Step::Accept(_), Heard::Failed | Heard::Silent))
+                && let Some(place) = letter.question.place.get()
+            {
+                acceptor.cluster.missed(from, &place);
+            }
+            let _ended_or_full = letter.back.try_send(Mail::Reply(Reply { from, ballot: letter.ballot, heard }));
+        }
+    }
+}
+
+fn ask(acceptor: &Arc<Acceptor>, from: NodeId, letters: Vec<usize>, questions: Vec<Question>) -> Waiting<Answers> {
+    let (cluster, view) = (&acceptor.cluster, acceptor.control.view().index);
+    if from == cluster.who.node {
+        let acceptor = Arc::clone(acceptor);
+        return Box::pin(async move {
+            Answers { from, letters, answers: acceptor.answer(questions).await, view, steady_ms: None }
+        });
+    }
+    let (left_ms, stamp, request) = (time::millis(ANSWER_BUDGET), cluster.stamp(), Request::Votes(questions));
+    let frame = RequestFrame { epoch: 0, view, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
+    let answer = cluster.ask(from, Lane::Requests, frame.encode(), ANSWER_BUDGET);
+    Box::pin(async move {
+        match answer.await {
+            Ok(ResponseFrame { response: Response::Votes(answers), view, steady_ms, .. }) => {
+                Answers { from, letters, answers, view, steady_ms: Some(steady_ms) }
+            }
+            Ok(_) => Answers { from, answers: vec![Answer::Failed; letters.len()], letters, view, steady_ms: None },
+            Err(_) => Answers { from, letters, answers: Vec::new(), view, steady_ms: None },
+        }
+    })
+}
+
+fn hear(answer: Option<Answer>, letter: &Letter, view: u64, steady_ms: Option<u64>) -> Heard {
+    match answer {
+        Some(Answer::Holds(mut object)) => {
+            if let Some((object, theirs_ms)) = object.as_mut().zip(steady_ms) {
+                object.rebase(theirs_ms, now_ms());
+            }
+            Heard::Holds(object.map(Arc::from))
+        }
+        Some(Answer::HoldsKnown) if letter.known.is_some() => Heard::Holds(letter.known.clone()),
+        Some(Answer::Accepted) => Heard::Accepted,
+        Some(Answer::Rejected(stamp)) => Heard::Rejected(stamp),
+        Some(Answer::Outdated { floor }) => Heard::Outdated { view, floor },
+        Some(Answer::HoldsKnown | Answer::Failed) => Heard::Failed,
+        None => Heard::Silent,
+    }
+}

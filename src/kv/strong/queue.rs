@@ -1,0 +1,318 @@
+//! Drives the [`Proposer`] of one key, for as long as requests wait for that key on this node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+
+use super::courier::{Heard, Letter, Reply};
+use super::{CHECK_EVERY_MS, NO_MAJORITY_MS, SLOW_MAJORITY_MS, Strong, count, rules_of};
+use crate::coordinator::timer::Timer;
+use crate::mint;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
+use ringfort_base::time;
+use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::quorum::Owners;
+use ringfort_proto::kv::strong::cell::{self, Ballot};
+use ringfort_proto::kv::strong::operation::{Keeping, Request};
+use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
+use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
+use ringfort_proto::message::WireKey;
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::worker;
+
+/// Requests that wait for one key. Further ones are refused.
+const WAITING_MAX: usize = 4096;
+/// The shortest rest between two proposals that only read.
+const REST_MS: u64 = 5;
+
+pub(super) enum Mail {
+    Push(Box<Push>),
+    Reply(Reply),
+}
+
+pub(super) struct Push {
+    pub(super) ticket: Ticket,
+    pub(super) request: Request,
+    /// It is not handed over.
+    pub(super) stays: bool,
+}
+
+impl Push {
+    fn refuse(self) {
+        let end = if self.request.is_untried() { End::Failed } else { End::Unknown };
+        let _client_gone =
+            self.ticket.tell.send(Ending::Decided(Decided { end, accepted_by: Vec::new(), was_crowded: true }));
+    }
+}
+
+pub(super) struct Ticket {
+    pub(super) tell: oneshot::Sender<Ending>,
+    pub(super) began_ms: u64,
+    pub(super) writes: bool,
+}
+
+pub(super) enum Ending {
+    Decided(Decided),
+    HandOver(NodeId, Box<Request>),
+}
+
+/// What all messages of one proposal share.
+#[derive(Default)]
+struct Basis {
+    epoch: u64,
+    floor: u64,
+    /// This node's cell, if it has accepted a state.
+    known: Option<Arc<Object>>,
+    ballot: Option<Ballot>,
+    accepted_by: Vec<NodeId>,
+    began_ms: u64,
+    only_reads: bool,
+}
+
+struct Queue {
+    strong: Arc<Strong>,
+    place: IndexKey,
+    core: Proposer<Ticket>,
+    mailbox: mpsc::Receiver<Mail>,
+    back: mpsc::Sender<Mail>,
+    basis: Basis,
+    /// The core waits for a start.
+    is_due: bool,
+    /// Reads alone start no proposal before then. Else the reads of a busy key would keep each other in doubt for ever.
+    rests_until_ms: u64,
+    /// Among the requests that wait.
+    writes: usize,
+    was_crowded: bool,
+    /// Owners whose last answer was a failure.
+    failing: Owners,
+    /// The highest view of an owner that found a proposal outdated.
+    ahead: u64,
+}
+
+/// Adds a request to the queue of its key, and starts that queue if there is none.
+pub(super) fn push(strong: &Arc<Strong>, place: &IndexKey, push: Push) {
+    let (mut queues, mut mail) = (strong.queues.lock(), Mail::Push(Box::new(push)));
+    if let Some(queue) = queues.get(place) {
+        match queue.try_send(mail) {
+            Err(TrySendError::Closed(returned)) => mail = returned,
+            Err(TrySendError::Full(Mail::Push(push))) => return push.refuse(),
+            Ok(()) | Err(TrySendError::Full(_)) => return,
+        }
+    }
+    let (back, mailbox) = mpsc::channel(WAITING_MAX);
+    let _receiver_is_here = back.try_send(mail);
+    queues.insert(place.clone(), back.clone());
+    drop(queues);
+    let (core, basis, failing) = Default::default();
+    let (strong, place) = (Arc::clone(strong), place.clone());
+    let queue = Queue {
+        strong,
+        place,
+        core,
+        mailbox,
+        back,
+        basis,
+        is_due: false,
+        rests_until_ms: 0,
+        writes: 0,
+        was_crowded: false,
+        failing,
+        ahead: 0,
+    };
+    worker::spawn("proposer", queue.run());
+}
+
+impl Queue {
+    async fn run(mut self) {
+        let mut timer = Timer::default();
+        loop {
+            while let Ok(mail) = self.mailbox.try_recv() {
+                self.handle(mail);
+            }
+            self.handle_time();
+            self.perform();
+            let Some(mut until_ms) = self.core.poll_timeout() else {
+                if self.close() {
+                    return;
+                }
+                continue;
+            };
+            if self.is_due && self.writes == 0 && now_ms() < self.rests_until_ms {
+                until_ms = until_ms.min(self.rests_until_ms);
+            } else if self.is_due {
+                if self.ahead > 0 {
+                    Box::pin(self.strong.control.reach(std::mem::take(&mut self.ahead), now_ms() + CHECK_EVERY_MS))
+                        .await;
+                }
+                if self.start().is_none() {
+                    self.strong.queues.lock().remove(&self.place);
+                    return;
+                }
+                continue;
+            }
+            tokio::select! {
+                biased;
+                Some(mail) = self.mailbox.recv() => self.handle(mail),
+                () = timer.until(until_ms) => {}
+            }
+        }
+    }
+
+    /// Whether it has ended. Requests are sent under the same lock, so none is left behind.
+    fn close(&self) -> bool {
+        let mut queues = self.strong.queues.lock();
+        let is_idle = self.mailbox.is_empty();
+        if is_idle {
+            queues.remove(&self.place);
+        }
+        is_idle
+    }
+
+    fn handle(&mut self, mail: Mail) {
+        match mail {
+            Mail::Push(push) if self.core.waiting() >= WAITING_MAX => push.refuse(),
+            Mail::Push(push) => {
+                let Push { ticket, request, stays } = *push;
+                self.was_crowded |= self.core.waiting() > 0;
+                self.writes += usize::from(ticket.writes);
+                // A request that comes back from a silent owner gets the time for some tries here.
+                let deadline_ms = (ticket.began_ms + NO_MAJORITY_MS).max(now_ms() + CHECK_EVERY_MS);
+                if !stays && self.strong.is_contended(&self.place) {
+                    self.hand_over(ticket, request, deadline_ms);
+                } else {
+                    self.core.push(ticket, request, deadline_ms, stays);
+                }
+            }
+            Mail::Reply(reply) => self.hear(reply),
+        }
+        // At once: a rival must be noted before the next request is taken in.
+        self.perform();
+    }
+
+    fn hear(&mut self, Reply { from, ballot, heard }: Reply) {
+        self.failing.retain(|owner| *owner != from);
+        let input = match heard {
+            Heard::Holds(Some(object)) => Input::Promised(object),
+            Heard::Accepted => {
+                self.basis.accepted_by.extend((self.basis.ballot == Some(ballot)).then_some(from));
+                Input::Accepted
+            }
+            Heard::Rejected(stamp) => {
+                count(&self.strong.counts.rejections);
+                Input::Rejected(stamp)
+            }
+            Heard::Outdated { view, floor } => {
+                self.ahead = self.ahead.max(view);
+                self.strong.store.raise_floor(self.place.partition(), floor);
+                Input::Outdated
+            }
+            Heard::Silent => Input::Failed,
+            Heard::Holds(None) | Heard::Failed => {
+                self.failing.push(from);
+                Input::Failed
+            }
+        };
+        self.core.handle(from, ballot, input, now_ms());
+    }
+
+    fn handle_time(&mut self) {
+        let now_ms = now_ms();
+        if self.core.poll_timeout().is_none_or(|until_ms| now_ms < until_ms) {
+            return;
+        }
+        if self.strong.reaches_majority(&self.place, &self.failing) {
+            let later = |it: &Ticket| {
+                if it.tell.is_closed() { 0 } else { (now_ms + CHECK_EVERY_MS).min(it.began_ms + SLOW_MAJORITY_MS) }
+            };
+            self.core.postpone(now_ms, later);
+            self.core
+                .prolong_round((now_ms + CHECK_EVERY_MS).min(self.basis.began_ms + 2 * time::millis(ANSWER_BUDGET)));
+        }
+        self.core.handle_timeout(now_ms);
+    }
+
+    /// None if the bucket is gone.
+    fn start(&mut self) -> Option<()> {
+        let Strong { store, control, dots, counts, .. } = &*self.strong;
+        let ((rules, epoch), partition) = (rules_of(&control.view(), &self.place)?, self.place.partition());
+        let floor = store.floor(partition);
+        let own = store.newest(&self.place).ok().flatten();
+        let (promised, accepted) = cell::ballots(own.as_deref());
+        let start = Start {
+            rules,
+            dot: Dot { actor: store.actor(), counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
+            wall_ms: time::wall_ms(),
+            above: store.purged(partition).max(Some(promised.stamp)),
+            keeping: Keeping {
+                memory: mint::memory(),
+                proposal_ms: 2 * time::millis(OPERATION_BUDGET),
+                name_ms: time::millis(KEYED_OP_TTL),
+            },
+        };
+        count(&counts.proposals);
+        let (known, began_ms) = (own.filter(|_| accepted != Ballot::ZERO), now_ms());
+        self.basis = Basis { epoch, floor, known, began_ms, only_reads: self.writes == 0, ..Basis::default() };
+        self.is_due = false;
+        self.core.start(start, began_ms);
+        Some(())
+    }
+
+    fn perform(&mut self) {
+        while let Some(effect) = self.core.poll_effect() {
+            match effect {
+                Effect::Start => self.is_due = true,
+                Effect::Prepare { to, ballot } => {
+                    let known = self.basis.known.as_deref().map(|own| cell::ballots(Some(own)).1);
+                    self.send(to, ballot, Step::Prepare { ballot, known });
+                }
+                Effect::Accept { to, ballot, proposal } => {
+                    self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)))
+                }
+                Effect::HandOver { ticket, request, deadline_ms } => {
+                    self.strong.note_rival(&self.place);
+                    self.hand_over(ticket, request, deadline_ms);
+                }
+                Effect::End(ticket, end) => self.end(ticket, end),
+            }
+        }
+    }
+
+    fn send(&mut self, to: Owners, ballot: Ballot, step: Step) {
+        self.basis.ballot = Some(ballot);
+        let Basis { epoch, floor, .. } = self.basis;
+        let question = Question { place: WireKey::from(&self.place), epoch, floor, step };
+        self.strong.courier.send(Letter {
+            to,
+            question,
+            ballot,
+            known: self.basis.known.take(),
+            back: self.back.clone(),
+        });
+    }
+
+    fn hand_over(&mut self, ticket: Ticket, request: Request, deadline_ms: u64) {
+        match self.strong.first_owner(&self.place) {
+            Some(first) => self.tell(ticket, Ending::HandOver(first, Box::new(request))),
+            None => self.core.push(ticket, request, deadline_ms, true),
+        }
+    }
+
+    fn end(&mut self, ticket: Ticket, end: End) {
+        if self.basis.only_reads {
+            let now_ms = now_ms();
+            self.rests_until_ms = now_ms + (2 * (now_ms - self.basis.began_ms)).clamp(REST_MS, CHECK_EVERY_MS);
+        }
+        let decided = Decided { end, accepted_by: self.basis.accepted_by.clone(), was_crowded: self.was_crowded };
+        self.tell(ticket, Ending::Decided(decided));
+    }
+
+    fn tell(&mut self, ticket: Ticket, ending: Ending) {
+        self.writes -= usize::from(ticket.writes);
+        let _client_gone = ticket.tell.send(ending);
+    }
+}

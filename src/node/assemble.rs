@@ -1,0 +1,319 @@
+//! Builds the subsystems of a node, each from those before it.
+
+use crate::open::{NodeOpenError, NodeOptions};
+use crate::{Node, Parts};
+use ringfort_admin::access::certificate::Certificates;
+use ringfort_admin::access::certificate::uploaded::Uploads;
+use ringfort_admin::access::operators::IdentityFiles;
+use ringfort_admin::access::refusals::Refusals;
+use ringfort_admin::access::{Access, departure};
+use ringfort_admin::update::Updates;
+use ringfort_base::checksum::HmacKey;
+use ringfort_base::redact::Redacted;
+use ringfort_cluster::durability::{Durability, Opened};
+use ringfort_cluster::handoff::Handoff;
+use ringfort_cluster::join::Joins;
+use ringfort_cluster::last_words::Ends;
+use ringfort_cluster::members::Membership;
+use ringfort_cluster::repair::{FindUnsent, Repair};
+use ringfort_cluster::restart::Restarts;
+use ringfort_cluster::ring::{FindLastLogged, Ring};
+use ringfort_control::group::Group;
+use ringfort_diagnostics::activity::Activities;
+use ringfort_diagnostics::alarms::Alarms;
+use ringfort_diagnostics::availability::Availability;
+use ringfort_diagnostics::blackbox::BlackBox;
+use ringfort_diagnostics::blackbox::last_minutes::LastMinutes;
+use ringfort_diagnostics::bundle::Bundles;
+use ringfort_diagnostics::crashes::CrashReports;
+use ringfort_diagnostics::doctor::Doctor;
+use ringfort_diagnostics::events::watcher::EventWatcher;
+use ringfort_diagnostics::health::DiskMonitor;
+use ringfort_diagnostics::inside::Introspection;
+use ringfort_diagnostics::logs::merged::LogSearch;
+use ringfort_diagnostics::mail::Mailer;
+use ringfort_diagnostics::mail::outbox::Outbox;
+use ringfort_diagnostics::reload::Reloads;
+use ringfort_diagnostics::series::Sampler;
+use ringfort_diagnostics::shared::SharedState;
+use ringfort_diagnostics::snmp::{SnmpAgent, SnmpFailure};
+use ringfort_diagnostics::status::StatusReporter;
+use ringfort_diagnostics::timeline::Timeline;
+use ringfort_diagnostics::top_clients::ClientCounter;
+use ringfort_diagnostics::trial::Trials;
+use ringfort_features::backup::Backups;
+use ringfort_features::cache::Cache;
+use ringfort_features::documents::DocumentService;
+use ringfort_features::export::Exports;
+use ringfort_features::fleets::Fleets;
+use ringfort_features::import::Imports;
+use ringfort_features::indexes::Indexes;
+use ringfort_features::presence::Presence;
+use ringfort_features::register::Registers;
+use ringfort_features::sinks::SinkService;
+use ringfort_features::site::SiteService;
+use ringfort_features::sources::Sources;
+use ringfort_features::tasks::TaskService;
+use ringfort_features::topics::Topics;
+use ringfort_features::watch::Watches;
+use ringfort_kv::Keys;
+use ringfort_kv::replica::Replica;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::certificate::Authority;
+use ringfort_runtime::clock::WallClock;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::Who;
+use ringfort_runtime::connections::ConnectionLimits;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::subsystem::{Subsystem, Subsystems};
+use ringfort_store::identity::Identity;
+use ringfort_store::marks::MarksFile;
+use ringfort_store::memory::MemoryFile;
+use ringfort_store::partition::open::DiskStore;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// What was opened in the data directory.
+pub(crate) struct Stored {
+    pub(crate) store: DiskStore,
+    pub(crate) group: Group,
+    pub(crate) marks: MarksFile,
+    pub(crate) memory: MemoryFile,
+    pub(crate) opened: Opened,
+    pub(crate) clock: WallClock,
+    pub(crate) context_secret: Redacted<HmacKey>,
+}
+
+#[expect(clippy::too_many_lines, reason = "a list: one statement for each subsystem, one line for each field")]
+pub(crate) fn assemble(
+    options: NodeOptions,
+    identity: Identity,
+    authority: Authority,
+    stored: Stored,
+) -> Result<Node, NodeOpenError> {
+    let Stored { store, group, marks, memory, opened, clock, context_secret } = stored;
+    let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
+    let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
+    let stopping = Stopping::default();
+    let sight = watch::Sender::default();
+    let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
+    let cluster = Cluster::new(who, control.clone(), stopping.clone(), marks, memory, sight).map_err(no_entropy)?;
+    let cluster = Arc::new(cluster);
+    let runtime = &Runtime {
+        addresses: Arc::default(),
+        authority: Arc::new(authority),
+        clock: Arc::new(clock),
+        disk: Arc::new(DataDisk::new(options.data.clone(), options.disk_reserve)),
+        permits: Arc::new(Permits::new(ConnectionLimits::of_machine(Some(&options.config)))),
+        configuration: Arc::new(Configuration::new(
+            options.config,
+            options.data.clone(),
+            control.clone(),
+            cluster.clone(),
+        )),
+        cluster,
+        control,
+        store: Arc::new(store),
+        telemetry: Arc::default(),
+        stopping,
+        closing: Stopping::default(),
+    };
+
+    let keys = Keys::new(runtime, context_secret).map_err(no_entropy)?;
+    let replica = Arc::new(Replica::new(runtime, keys.clone()));
+
+    let imports = Imports::new(runtime, keys.clone());
+    let sources = Arc::new(Sources::new(runtime, imports.clone()));
+    let tasks = Arc::new(TaskService::open(runtime, keys.clone(), sources.clone()));
+    let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
+    let watches = Arc::new(Watches::new(runtime, keys.clone()));
+    let sinks = Arc::new(SinkService::new(runtime, keys.clone()));
+    let backups = Arc::new(Backups::new(runtime, keys.clone(), tasks.clone(), documents.clone(), sinks.clone()));
+    let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
+    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone()));
+    let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
+    let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
+    let registers = Arc::new(Registers::new(runtime, keys.clone(), tasks.clone()));
+    let cache = Arc::new(Cache::new(runtime, keys.clone()));
+
+    let durability = Durability::open(runtime, opened, &identity)
+        .map_err(|source| NodeOpenError::Io { doing: "noting how this node stands", source })?;
+    let durability = Arc::new(durability);
+    let black_box = Arc::new(BlackBox::new(runtime));
+    let handoff = Arc::new(Handoff::new(runtime, keys.clone(), replica.clone(), durability.clone()));
+    let repair = Arc::new(Repair::new(runtime, keys.clone(), handoff.clone(), unsent_of(site.clone())));
+    let ends = Arc::new(Ends::new(runtime));
+    let membership = Arc::new(Membership::new(runtime, durability.clone(), ends.clone()));
+    let ring =
+        Arc::new(Ring::new(runtime, keys.clone(), replica.clone(), handoff.clone(), last_logged_in(black_box.clone())));
+
+    let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
+    let updates = Arc::new(Updates::new(runtime));
+    let availability = Arc::new(Availability::open(runtime, sinks.clone()));
+    let outbox = Arc::new(Outbox::new(&options.data, runtime.stopping.clone()));
+    let snmp_failure = Arc::new(SnmpFailure::default());
+
+    // Metrics, alarms and bundles read this list.
+    let subsystems: [Arc<dyn Subsystem>; _] = [
+        documents.clone(),
+        sources.clone(),
+        sinks.clone(),
+        watches.clone(),
+        site.clone(),
+        cache.clone(),
+        presence.clone(),
+        registers.clone(),
+        fleets.clone(),
+        indexes.clone(),
+        keys.strong().clone(),
+        tasks.clone(),
+        backups.clone(),
+        availability.clone(),
+        repair.clone(),
+        membership.clone(),
+        ring.clone(),
+        refusals.clone(),
+        updates.clone(),
+        outbox.clone(),
+        snmp_failure.clone(),
+    ];
+    let subsystems = Subsystems::from(subsystems);
+
+    let log_search = Arc::new(LogSearch::new(runtime, black_box.clone()));
+    let timeline = Arc::new(Timeline::new(runtime, black_box.clone()));
+    let crash_reports = Arc::new(CrashReports::new(runtime, ends.clone(), timeline.clone()));
+    let sampler = Arc::new(Sampler::new(runtime, handoff.clone(), repair.clone()));
+    let clients = Arc::new(ClientCounter::default());
+    let alarms = Arc::new(Alarms::new(
+        runtime,
+        subsystems.clone(),
+        refusals.clone(),
+        durability.clone(),
+        handoff.clone(),
+        ends.clone(),
+        membership.clone(),
+        black_box.clone(),
+        sampler.clone(),
+        clients.clone(),
+    ));
+    let introspection = Arc::new(Introspection::new(runtime, membership.clone(), clients.clone()));
+    let last_minutes = Arc::new(LastMinutes::new(
+        runtime,
+        black_box.clone(),
+        log_search.clone(),
+        timeline.clone(),
+        crash_reports.clone(),
+        introspection.clone(),
+    ));
+    let activities = Arc::new(Activities::new(runtime, repair.clone(), timeline.clone(), sampler.clone()));
+    let status = Arc::new(StatusReporter::new(
+        runtime,
+        subsystems.clone(),
+        refusals.clone(),
+        handoff.clone(),
+        ring.clone(),
+        alarms.clone(),
+    ));
+    let bundles = Arc::new(Bundles::new(
+        runtime,
+        subsystems.clone(),
+        membership.clone(),
+        log_search.clone(),
+        timeline.clone(),
+        crash_reports.clone(),
+        alarms.clone(),
+        last_minutes.clone(),
+        activities.clone(),
+        status.clone(),
+    ));
+
+    Ok(Node(Arc::new(Parts {
+        store: runtime.store.clone(),
+        clock: runtime.clock.clone(),
+        addresses: runtime.addresses.clone(),
+        authority: runtime.authority.clone(),
+        cluster: runtime.cluster.clone(),
+        configuration: runtime.configuration.clone(),
+        control: runtime.control.clone(),
+        disk: runtime.disk.clone(),
+        permits: runtime.permits.clone(),
+        telemetry: runtime.telemetry.clone(),
+        stopping: runtime.stopping.clone(),
+        closing: runtime.closing.clone(),
+        topics: Topics::open(runtime),
+        exports: Exports::new(runtime, keys.clone()),
+        restarts: Restarts::new(runtime, updates.switches.clone()),
+        uploads: Uploads::new(runtime),
+        access: Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?),
+        certificates: Arc::new(Certificates::new(runtime, identity)),
+        snmp: Arc::new(SnmpAgent::new(runtime, snmp_failure, membership.clone(), alarms.clone(), status.clone())),
+        joins: Arc::new(Joins::new(runtime, ring.clone())),
+        identity_files: Arc::new(IdentityFiles::new(runtime)),
+        disk_monitor: Arc::new(DiskMonitor::new(runtime)),
+        event_watcher: Arc::new(EventWatcher::new(
+            runtime,
+            durability.clone(),
+            handoff.clone(),
+            repair.clone(),
+            timeline.clone(),
+            alarms.clone(),
+        )),
+        shared_state: Arc::new(SharedState::new(runtime, repair.clone(), timeline.clone(), alarms.clone())),
+        mailer: Arc::new(Mailer::new(runtime, outbox.clone(), availability.clone(), alarms.clone(), bundles.clone())),
+        doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
+        trials: Arc::new(Trials::new(runtime, outbox.clone(), backups.clone())),
+        reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
+        keys,
+        replica,
+        imports,
+        sources,
+        tasks,
+        documents,
+        watches,
+        sinks,
+        backups,
+        presence,
+        fleets,
+        site,
+        indexes,
+        registers,
+        cache,
+        durability,
+        handoff,
+        repair,
+        ends,
+        membership,
+        ring,
+        refusals,
+        updates,
+        availability,
+        outbox,
+        black_box,
+        log_search,
+        timeline,
+        crash_reports,
+        sampler,
+        clients,
+        alarms,
+        introspection,
+        last_minutes,
+        activities,
+        status,
+        bundles,
+    })))
+}
+
+fn unsent_of(site: Arc<SiteService>) -> FindUnsent {
+    Box::new(move |partition| site.unsent(partition))
+}
+
+fn last_logged_in(black_box: Arc<BlackBox>) -> FindLastLogged {
+    Box::new(move |node| {
+        let black_box = black_box.clone();
+        Box::pin(async move { black_box.last_logged(node).await })
+    })
+}

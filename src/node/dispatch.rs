@@ -1,0 +1,212 @@
+//! Passes each message of another node to the subsystem that handles it.
+
+use crate::Node;
+use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
+use ringfort_base::time;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
+use ringfort_proto::message::{Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Sealed, Why};
+use ringfort_runtime::cluster::questions::answer;
+use ringfort_runtime::cluster::view::now_ms;
+
+pub(crate) mod inbox;
+
+fn spans_partitions(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Rows(_)
+            | Request::Roots { .. }
+            | Request::Merges(_)
+            | Request::Changes { .. }
+            | Request::Votes(_)
+            | Request::HandOver { .. }
+            | Request::Index(_)
+    )
+}
+
+/// Whether a request is answered also by a node that does not serve.
+fn is_about_no_data(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Remember
+            | Request::Diagnosis(_)
+            | Request::Task(_)
+            | Request::Lease { .. }
+            | Request::SignedOff { .. }
+            | Request::Sink(_)
+    )
+}
+
+impl Node {
+    /// Answers a question of another node.
+    pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+        let (partition, floor, response) = match RequestFrame::decode(bytes) {
+            Ok(question) => {
+                self.cluster.hear_stamp(question.stamp);
+                // Before anything is read: what is told is of now or later.
+                let partition = question.partition();
+                let floor = partition.map_or(0, |partition| self.floor_for(partition, &question));
+                (partition, floor, self.respond(from, question).await)
+            }
+            Err(error) => {
+                tracing::debug!(%from, %error, "a question of another node is not understood");
+                (None, 0, Response::Refused(Why::NotYet))
+            }
+        };
+        let (view, steady_ms, standing) =
+            (self.control.view().index, time::steady_ms().0, self.durability.durable_positions());
+        let purged = partition.and_then(|partition| self.store.purged(partition));
+        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.cluster.stamp(), response }.encode()
+    }
+
+    /// This node's floor. Whoever asks for objects would not store what was read below its own.
+    fn floor_for(&self, partition: PartitionId, question: &RequestFrame) -> u64 {
+        if matches!(question.request, Request::These { .. } | Request::PageOfObjects { .. }) {
+            self.store.raise_floor(partition, question.floor);
+        }
+        self.store.floor(partition)
+    }
+
+    async fn respond_in_any_state(&self, from: NodeId, request: Request) -> Response {
+        if let Request::Diagnosis(request) = request {
+            Response::Diagnosis(Box::new(self.diagnose(from, *request).await))
+        } else if let Request::Task(request) = request {
+            Response::Task(Box::new(self.tasks.answer(*request).await))
+        } else if let Request::Sink(request) = request {
+            Response::Sink(Box::new(self.sinks.answer(*request).await))
+        } else if let Request::Lease { job, ask } = request {
+            Response::Lease(self.cache.answer(job, ask).await)
+        } else if let Request::SignedOff { bucket, id } = request {
+            self.presence.signed_off(bucket, &id);
+            Response::Received
+        } else {
+            self.durability.remembered(from)
+        }
+    }
+
+    /// Rare requests are boxed: every read and write allocates and moves a future as large as the largest branch.
+    async fn respond(&self, from: NodeId, question: RequestFrame) -> Response {
+        if is_about_no_data(&question.request) {
+            return Box::pin(self.respond_in_any_state(from, question.request)).await;
+        }
+        let partition = question.partition();
+        if partition.is_none() && !spans_partitions(&question.request) {
+            return Response::Refused(Why::NotYet);
+        }
+        let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
+        // A question from the future waits for the layout that it speaks of.
+        if !self.cluster.is_serving() || !self.control.reach(question.view, until_ms).await {
+            if let Request::Merges(merges) = question.request {
+                return Response::Merged(vec![Merged::Refused; merges.len()]);
+            }
+            return Response::Refused(Why::NotYet);
+        }
+        let view = self.control.view();
+        if partition.is_some_and(|partition| view.assignment(partition).is_over(question.epoch)) {
+            return Response::Refused(Why::Stale);
+        }
+        match question.request {
+            Request::Merge { place, object, round } => {
+                let merges = vec![Merge { place, object, epoch: question.epoch, floor: question.floor }];
+                let merged = self.replica.merge(&view, merges, question.steady_ms).await.pop();
+                merged.unwrap_or(Merged::Refused).response(round)
+            }
+            Request::Index(request) => Box::pin(self.indexes.answer(question.epoch, *request)).await,
+            Request::Merges(merges) => Response::Merged(self.replica.merge(&view, merges, question.steady_ms).await),
+            Request::Digest { place } => match self.replica.held(&place) {
+                Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),
+                Err(why) => Response::Refused(why),
+            },
+            Request::Object { place } => match self.replica.held(&place) {
+                Ok((place, object)) => Response::Object(object.map(|object| Sealed::of(&place, &object))),
+                Err(why) => Response::Refused(why),
+            },
+            Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until_ms),
+            Request::PageOfObjects { partition, after } => {
+                Box::pin(self.handoff.page(&view, from, partition, after, true)).await
+            }
+            Request::PageOfDigests { partition, after } => {
+                Box::pin(self.handoff.page(&view, from, partition, after, false)).await
+            }
+            Request::These { partition, places } => self.handoff.these(&view, partition, &places),
+            Request::Where { place } => self.replica.show(&view, &place),
+            Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
+            Request::Roots { partitions } => self.repair.tell_roots(&view, from, &partitions),
+            Request::Leaves { partition } => Box::pin(self.repair.tell_leaves(&view, from, partition)).await,
+            Request::PageOfLeaves { partition, leaves, after } => {
+                Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
+            }
+            Request::DigestsOf { partition, places } => self.repair.tell_digests_of(&view, partition, places),
+            Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
+            Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
+            Request::HandOver { place, request } => Box::pin(self.keys.strong().take_over(&place, *request)).await,
+            Request::Remember
+            | Request::Diagnosis(_)
+            | Request::Task(_)
+            | Request::Lease { .. }
+            | Request::SignedOff { .. }
+            | Request::Sink(_) => Response::Refused(Why::NotYet),
+            Request::Tombstones { partition, floor, tombstones } => {
+                Box::pin(self.repair.tell_agreed(&view, partition, floor, tombstones)).await
+            }
+            Request::Purge { partition, floor, tombstones } => {
+                Box::pin(self.repair.tell_removed(partition, floor, &tombstones)).await
+            }
+        }
+    }
+
+    /// Another node says something.
+    pub fn hear(&self, from: NodeId, bytes: &[u8]) {
+        match Notice::decode(bytes) {
+            Ok(Notice::Ended { job, ended }) => self.cluster.forward_ended(job, from, ended),
+            Ok(Notice::IAmHere { addresses }) => self.membership.hear_where(from, addresses),
+            Ok(Notice::TheyAreHere { nodes }) => {
+                nodes
+                    .into_iter()
+                    .take(PEERS_MAX)
+                    .for_each(|(node, addresses)| self.membership.look_for(node, addresses));
+            }
+            Ok(Notice::Site(news)) => self.site.hear(*news),
+            Ok(Notice::YouHad(remembered)) => self.durability.hear_loss(from, remembered),
+            Ok(Notice::LastWords { reason }) => self.ends.hear_last_words(from, reason),
+            Err(error) => tracing::debug!(%from, %error, "a word of another node is not understood"),
+        }
+    }
+
+    /// Answers a node that asks, in every state: what went wrong is asked when something is wrong.
+    async fn diagnose(&self, from: NodeId, request: DiagnosisRequest) -> DiagnosisResponse {
+        match request {
+            DiagnosisRequest::Crashes => self.crash_reports.find_crashes().await,
+            DiagnosisRequest::Crash { id } => self.crash_reports.find_crash(&id).await,
+            DiagnosisRequest::KeepCrash(report) => self.crash_reports.keep_crash(from, &report.0).await,
+            DiagnosisRequest::Inside => self.introspection.answer_inside().await,
+            DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
+            DiagnosisRequest::BookEnd { book } => self.black_box.box_end(from, book).await,
+            DiagnosisRequest::KeepLines { book, lines } => self.black_box.keep_lines(from, book, lines).await,
+            DiagnosisRequest::SetLevel { target, level, for_ms } => {
+                self.log_search.set_level_here(&target, level, for_ms)
+            }
+            DiagnosisRequest::Alarms => self.alarms.alarms_to_tell(),
+            DiagnosisRequest::BookTail { of, book, lines_max } => self.black_box.book_tail(of, &book, lines_max).await,
+            DiagnosisRequest::FindCrashes(search) => self.crash_reports.search_crashes(&search).await,
+            DiagnosisRequest::Activity { span_s, partitions } => self.activities.activity_to_tell(span_s, partitions),
+            DiagnosisRequest::Boxes => self.black_box.answer_boxes().await,
+            DiagnosisRequest::ReleasePiece { release, offset } => self.updates.release_piece(release, offset).await,
+            DiagnosisRequest::Timeline { of, since_ms, until_ms } => {
+                self.timeline.answer_timeline(of, since_ms, until_ms).await
+            }
+            DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(question)).await,
+        }
+    }
+
+    async fn answer_question(&self, question: Question) -> DiagnosisResponse {
+        match question {
+            Question::Refusals => answer(&self.refusals.rows_here()),
+            Question::Availability => answer(&self.availability.record()),
+            Question::Backups => answer(&self.backups.of_this_machine().await),
+            Question::Locks => answer(&self.configuration.locks()),
+            Question::Test(group) => answer(&self.trials.here(&group).await),
+            Question::Restart => self.restarts.here().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&())),
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Receives what other nodes send, and passes it to the control group, the membership or the node.
+
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+
+use crate::Node;
+use ringfort_base::codec::Blob;
+use ringfort_base::id::NodeId;
+use ringfort_cluster::join;
+use ringfort_cluster::peers::GossipMessage;
+use ringfort_control::consensus::Consensus;
+use ringfort_control::group::Group;
+use ringfort_net::peer::Inbox;
+use ringfort_net::peer::twins::DuplicateNode;
+use ringfort_net::wire;
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::message::Vouched;
+
+/// Pieces of gossip that wait to be taken in: a few for each node of a large cluster.
+const GOSSIP_QUEUE: usize = 256;
+
+/// Where what comes by the lanes is taken in. Made before the node that answers: until that is there nothing is answered.
+pub struct Post {
+    group: OnceLock<Group>,
+    node: OnceLock<Node>,
+    gossip: mpsc::Sender<GossipMessage>,
+}
+
+impl Post {
+    /// With the end at which gossip comes out.
+    #[must_use]
+    pub fn new() -> (Self, mpsc::Receiver<GossipMessage>) {
+        let (gossip, heard) = mpsc::channel(GOSSIP_QUEUE);
+        (Self { group: OnceLock::new(), node: OnceLock::new(), gossip }, heard)
+    }
+
+    /// From now on the group answers.
+    pub fn group_is(&self, group: Group) {
+        let _first_word_counts = self.group.set(group);
+    }
+
+    /// From now on the node answers.
+    pub fn node_is(&self, node: Node) {
+        let _first_word_counts = self.node.set(node);
+    }
+}
+
+impl Inbox for Post {
+    fn message(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) {
+        match (lane, self.node.get()) {
+            // Full: the next one says the same.
+            (wire::Lane::Gossip, _) => drop(self.gossip.try_send((from, body))),
+            (wire::Lane::Requests | wire::Lane::Bulk, Some(node)) => node.hear(from, &body),
+            (wire::Lane::Requests | wire::Lane::Bulk, None) | (wire::Lane::Control, _) => {}
+        }
+    }
+
+    fn question(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            match lane {
+                wire::Lane::Control => match self.group.get() {
+                    Some(group) => {
+                        let body = Blob(Box::pin(group.handle(from, body)).await.into());
+                        // Only now: what it says is durable is.
+                        let standing = self.node.get().and_then(|node| node.durability.durable_positions());
+                        Vouched { standing, body }.encode()
+                    }
+                    None => Vec::new(),
+                },
+                wire::Lane::Requests | wire::Lane::Bulk => match self.node.get() {
+                    Some(node) => node.answer(from, &body).await,
+                    None => Vec::new(),
+                },
+                wire::Lane::Gossip => Vec::new(),
+            }
+        })
+    }
+
+    fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            match self.node.get() {
+                Some(node) => node.joins.let_in(from, &body).await,
+                None => join::not_yet(),
+            }
+        })
+    }
+
+    fn courier(&self, from: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+        Box::pin(async move {
+            match self.node.get() {
+                Some(node) => node.crash_reports.answer_courier(from, &body).await,
+                None => Vec::new(),
+            }
+        })
+    }
+
+    fn may_speak(&self, node: NodeId) -> bool {
+        self.group.get().is_some_and(|group| !group.state().is_gone(node) || group.votes(node))
+    }
+
+    fn twin(&self, twin: DuplicateNode) {
+        let said = format!("{twin:?}");
+        // It tries again and again; what is known already is not said again.
+        if self.node.get().is_none_or(|node| node.membership.note_twin(twin)) {
+            tracing::error!(
+                twin = said,
+                "two machines show the number of one node: a data directory was copied or put back; stop one of them for ever"
+            );
+        }
+    }
+
+    fn removed(&self, node: NodeId) -> Option<String> {
+        let group = self.group.get()?;
+        let state = group.state();
+        if group.votes(node) {
+            return None;
+        }
+        let tombstone = state.members.get(&node).filter(|member| member.state == MemberState::Removed)?;
+        Some(format!("node {node} is no member of this cluster any more: {}", tombstone.reason))
+    }
+
+    fn is_removed(&self, by: NodeId, why: &str) {
+        let first =
+            self.node.get().is_some_and(|node| node.control.cast_out.set(format!("node {by} says: {why}")).is_ok());
+        if first {
+            tracing::error!(
+                %by,
+                why,
+                "the cluster refuses this node for ever; stop it, keep its directory aside, and let the machine join again \
+                 with an empty one and an invite of that cluster"
+            );
+        }
+    }
+}

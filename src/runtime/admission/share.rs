@@ -1,0 +1,428 @@
+//! One caller's share of what a node has a bounded number of, so that one device cannot stop the others.
+//!
+//! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a million devices, so it gets most
+//! of each pool, and leaves the rest to other callers. Programs and people have no share: an admin has trusted them with more.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
+
+use super::{BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX};
+use crate::error::NodeError;
+use crate::telemetry::Gauge;
+use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, SMALL_BYTES};
+use ringfort_base::{checksum, size, time};
+use ringfort_proto::access::fleet::{Pace, Volume};
+
+const MIB: usize = 1024 * 1024;
+/// What a write takes on disk beside its key and value.
+const WRITE_WEIGHT: usize = 256;
+/// Devices that have written much lately. Their shares stay while they are idle, or a pause would give them a new volume.
+const WRITERS_MAX: usize = 16_384;
+/// A device counts among them from this part of its volume on.
+const WRITER_FROM_ONE_IN: u64 = 64;
+
+/// Whose share it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Owner {
+    /// The hash of its fleet and id, so that all tokens of a device have one share.
+    Device(u64),
+    Token(u64),
+}
+
+impl Owner {
+    #[must_use]
+    pub fn device(fleet: &str, id: &str) -> Self {
+        Self::Device(checksum::sha256_u64(&[fleet.as_bytes(), b"/", id.as_bytes()]))
+    }
+}
+
+/// What a caller holds for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pool {
+    /// Requests that arrive, wait in line or are at work.
+    Requests,
+    /// Long polls and streams.
+    Waits,
+    /// Watched buckets whose watch it has started.
+    Watches,
+    /// The first bytes of each body.
+    SmallBodies,
+    Bodies,
+    /// Bytes of large answers that it has not taken yet.
+    Answers,
+}
+
+impl Pool {
+    /// The pool for the bytes of a body that has reached this length.
+    #[must_use]
+    pub fn of_body(bytes: usize) -> Self {
+        if bytes <= SMALL_BYTES { Self::SmallBodies } else { Self::Bodies }
+    }
+
+    fn in_words(self, limit: usize) -> String {
+        match self {
+            Self::Requests => format!("{limit} requests open"),
+            Self::Waits => format!("{limit} watches and long polls open"),
+            Self::Watches => format!("{limit} buckets watched"),
+            Self::SmallBodies | Self::Bodies => format!("{} MiB of bodies on their way", limit / MIB),
+            Self::Answers => format!("{} MiB of answers on their way", limit / MIB),
+        }
+    }
+}
+
+/// The limits of one kind of owner.
+struct Limits {
+    requests: usize,
+    at_work: usize,
+    waits: usize,
+    watches: usize,
+    small_bodies: usize,
+    bodies: usize,
+    answers: usize,
+}
+
+impl Limits {
+    fn of_device(waits_of_all: usize) -> Self {
+        // All that one connection of HTTP/2 can ask at once.
+        let requests = 128;
+        Self {
+            requests,
+            // Half of the turns for lists.
+            at_work: 16,
+            waits: (waits_of_all / 4).clamp(1, 64),
+            // One for each pattern.
+            watches: 16,
+            small_bodies: requests * SMALL_BYTES,
+            bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
+            // The largest answer of a batch fits.
+            answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
+        }
+    }
+
+    fn of_token(connections: usize, waits_of_all: usize) -> Self {
+        let most = |all: usize| all - all / 8;
+        Self {
+            requests: most(connections).max(REQUESTS_WAITING_MAX),
+            at_work: most(REQUESTS_MAX),
+            waits: most(waits_of_all),
+            // Of 64. Presence may need 16.
+            watches: 40,
+            small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
+            bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
+            answers: most(ANSWER_BYTES_IN_FLIGHT_MAX),
+        }
+    }
+
+    fn of(&self, pool: Pool) -> usize {
+        match pool {
+            Pool::Requests => self.requests,
+            Pool::Waits => self.waits,
+            Pool::Watches => self.watches,
+            Pool::SmallBodies => self.small_bodies,
+            Pool::Bodies => self.bodies,
+            Pool::Answers => self.answers,
+        }
+    }
+}
+
+/// The shares that are in use at this node.
+pub struct Shares {
+    table: Arc<Table>,
+    writers: Arc<OnceLock<Cache<Owner, Arc<Share>>>>,
+}
+
+struct Table {
+    of_device: Limits,
+    of_token: Limits,
+    by_owner: Mutex<BTreeMap<Owner, Weak<Share>>>,
+    refusals: AtomicU64,
+}
+
+impl Shares {
+    pub(super) fn new(connections: usize, waits: usize) -> Self {
+        let table = Table {
+            of_device: Limits::of_device(waits),
+            of_token: Limits::of_token(connections, waits),
+            by_owner: Mutex::default(),
+            refusals: AtomicU64::new(0),
+        };
+        Self { table: Arc::new(table), writers: Arc::default() }
+    }
+
+    #[must_use]
+    pub fn of(&self, owner: Owner) -> Arc<Share> {
+        let mut by_owner = self.table.by_owner.lock();
+        if let Some(share) = by_owner.get(&owner).and_then(Weak::upgrade) {
+            return share;
+        }
+        let share = Arc::new(Share {
+            owner,
+            table: Arc::clone(&self.table),
+            writers: Arc::downgrade(&self.writers),
+            held: Held::default(),
+            at_work: Arc::new(Semaphore::new(self.table.limits(owner).at_work)),
+            rates: Mutex::default(),
+        });
+        by_owner.insert(owner, Arc::downgrade(&share));
+        share
+    }
+
+    pub fn gauge(&self) -> Gauge {
+        Gauge {
+            name: "ringfort_share_refusals_total",
+            help: "Requests that were refused because one device or device token had used up its share.",
+            value: self.table.refusals.load(Ordering::Relaxed),
+        }
+    }
+}
+
+impl Table {
+    fn limits(&self, owner: Owner) -> &Limits {
+        match owner {
+            Owner::Device(_) => &self.of_device,
+            Owner::Token(_) => &self.of_token,
+        }
+    }
+}
+
+/// What one owner holds at this node. It lasts as long as a caller or a [`Part`] refers to it.
+pub struct Share {
+    owner: Owner,
+    table: Arc<Table>,
+    writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
+    held: Held,
+    /// Further requests wait for it, and not in the line of all callers.
+    pub(super) at_work: Arc<Semaphore>,
+    rates: Mutex<Rates>,
+}
+
+#[derive(Default)]
+struct Held {
+    requests: AtomicUsize,
+    waits: AtomicUsize,
+    watches: AtomicUsize,
+    small_bodies: AtomicUsize,
+    bodies: AtomicUsize,
+    answers: AtomicUsize,
+}
+
+/// Of a device, with its fleet's limits as its latest request found them.
+#[derive(Default)]
+struct Rates {
+    requests_per_s: u32,
+    pace: Pace,
+    /// 0 is no limit.
+    bytes_per_hour: u64,
+    volume: Volume,
+}
+
+impl Share {
+    #[must_use]
+    pub fn is_of_device(&self) -> bool {
+        matches!(self.owner, Owner::Device(_))
+    }
+
+    /// Names the owner in tables that have many rows.
+    pub fn number(&self) -> NonZeroU64 {
+        let (Owner::Device(number) | Owner::Token(number)) = self.owner;
+        NonZeroU64::MIN.saturating_add(number)
+    }
+
+    fn held(&self, pool: Pool) -> &AtomicUsize {
+        match pool {
+            Pool::Requests => &self.held.requests,
+            Pool::Waits => &self.held.waits,
+            Pool::Watches => &self.held.watches,
+            Pool::SmallBodies => &self.held.small_bodies,
+            Pool::Bodies => &self.held.bodies,
+            Pool::Answers => &self.held.answers,
+        }
+    }
+
+    /// # Errors
+    /// [`NodeError::ShareUsedUp`].
+    pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<Part, NodeError> {
+        let mut part = self.overdraw(pool, 0);
+        part.grow(amount).map(|()| part)
+    }
+
+    /// For what cannot be refused any more. It counts against what follows.
+    #[must_use]
+    pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> Part {
+        self.held(pool).fetch_add(amount, Ordering::Relaxed);
+        Part { share: Arc::clone(self), pool, amount }
+    }
+
+    pub fn count_refusal(&self) {
+        self.table.refusals.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a refusal. `has` says what the owner has already.
+    pub fn refuse(&self, has: &str) -> NodeError {
+        self.count_refusal();
+        NodeError::ShareUsedUp { is_device: self.is_of_device(), has: has.to_owned() }
+    }
+
+    pub(super) fn refuse_turn(&self) -> NodeError {
+        self.refuse(&format!("{} requests at work", self.table.limits(self.owner).at_work))
+    }
+
+    /// Counts one request of a device, under the present limits of its fleet.
+    ///
+    /// # Errors
+    /// The seconds until the device is within its rate again.
+    pub fn admit_request(&self, requests_per_s: u32, bytes_per_hour: u64) -> Result<(), u64> {
+        let mut rates = self.rates.lock();
+        if std::mem::replace(&mut rates.requests_per_s, requests_per_s) != requests_per_s {
+            rates.pace = Pace::default();
+        }
+        rates.bytes_per_hour = bytes_per_hour;
+        rates.pace.admit(1, requests_per_s, now_us())
+    }
+
+    /// Of a token, which has no fleet to say it. 0 is no limit.
+    pub fn set_volume(&self, bytes_per_hour: u64) {
+        self.rates.lock().bytes_per_hour = bytes_per_hour;
+    }
+
+    /// Counts a request that was let in as so many operations instead of one.
+    ///
+    /// # Errors
+    /// As [`Self::admit_request`].
+    pub fn admit_operations(&self, operations: usize) -> Result<(), u64> {
+        let mut rates = self.rates.lock();
+        let rate = rates.requests_per_s;
+        rates.pace.refund(rate);
+        rates.pace.admit(operations.max(1) as u64, rate, now_us())
+    }
+
+    /// Refuses a write before its body is sent for nothing.
+    ///
+    /// # Errors
+    /// [`NodeError::VolumeUsedUp`].
+    pub fn check_volume(self: &Arc<Self>) -> Result<(), NodeError> {
+        self.use_volume(0)
+    }
+
+    /// Counts a write whose key and value have so many bytes.
+    ///
+    /// # Errors
+    /// [`NodeError::VolumeUsedUp`].
+    pub fn admit_write(self: &Arc<Self>, bytes: usize) -> Result<(), NodeError> {
+        self.use_volume((bytes + WRITE_WEIGHT) as u64)
+    }
+
+    fn use_volume(self: &Arc<Self>, bytes: u64) -> Result<(), NodeError> {
+        let mut rates = self.rates.lock();
+        let per_hour = rates.bytes_per_hour;
+        if per_hour == 0 {
+            return Ok(());
+        }
+        let admitted = rates.volume.admit(bytes, per_hour, time::steady_ms().0);
+        let has_written_much = rates.volume.bytes() >= per_hour / WRITER_FROM_ONE_IN;
+        drop(rates);
+        if has_written_much && let Some(writers) = self.writers.upgrade() {
+            let writers = writers.get_or_init(|| Cache::new(WRITERS_MAX));
+            if writers.get(&self.owner).is_none() {
+                writers.insert(self.owner, Arc::clone(self));
+            }
+        }
+        admitted.map_err(|wait_s| {
+            self.count_refusal();
+            NodeError::VolumeUsedUp { is_device: self.is_of_device(), volume: size::limit_in_words(per_hour), wait_s }
+        })
+    }
+}
+
+fn now_us() -> u64 {
+    time::steady_ms().0 * 1000
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut by_owner = self.table.by_owner.lock();
+        // A new request may have put another share there since the last reference to this one went.
+        if by_owner.get(&self.owner).is_some_and(|share| share.strong_count() == 0) {
+            by_owner.remove(&self.owner);
+        }
+    }
+}
+
+impl fmt::Debug for Share {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.owner.fmt(f)
+    }
+}
+
+impl PartialEq for Share {
+    fn eq(&self, other: &Self) -> bool {
+        self.owner == other.owner
+    }
+}
+
+impl Eq for Share {}
+
+/// Some of a share, given back when dropped.
+pub struct Part {
+    share: Arc<Share>,
+    pool: Pool,
+    amount: usize,
+}
+
+impl Part {
+    /// # Errors
+    /// [`NodeError::ShareUsedUp`]; it keeps what it had.
+    pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
+        let Self { share, pool, amount } = self;
+        let limit = share.table.limits(share.owner).of(*pool);
+        let within_limit = |held: usize| Some(held + more).filter(|sum| *sum <= limit);
+        let grown = share.held(*pool).fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
+        grown.map_err(|_held| share.refuse(&pool.in_words(limit)))?;
+        *amount += more;
+        Ok(())
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        self.share.held(self.pool).fetch_sub(self.amount, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MIB, Owner, Pool, Shares};
+
+    #[test]
+    fn each_owner_has_one_share_and_none_is_kept_without_a_use() {
+        let shares = Shares::new(1000, 800);
+        let wait = |owner| shares.of(owner).take(Pool::Waits, 1).ok();
+        for (owner, most) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
+            let mut held: Vec<_> = std::iter::from_fn(|| wait(owner)).collect();
+            assert_eq!(held.len(), most);
+            assert!(wait(Owner::device("meters", "b")).is_some() && wait(Owner::Token(2)).is_some());
+            held.pop();
+            assert!(wait(owner).is_some());
+        }
+        assert_eq!(shares.gauge().value, 2);
+        assert!(shares.table.by_owner.lock().is_empty());
+    }
+
+    #[test]
+    fn an_idle_device_gets_no_new_volume() {
+        let shares = Shares::new(1000, 800);
+        let write = || {
+            let share = shares.of(Owner::device("meters", "a"));
+            share.admit_request(100, MIB as u64).unwrap();
+            share.admit_write(2 * MIB).is_ok()
+        };
+        assert_eq!([write(), write()], [true, false]);
+    }
+}

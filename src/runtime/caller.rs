@@ -1,0 +1,174 @@
+//! Who sends a request, and what they may do.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crate::admission::share::Share;
+use crate::control::revoked;
+use crate::error::NodeError;
+use ringfort_base::{rng, time};
+use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::credential::Credential;
+use ringfort_proto::access::fleet::{Device, Target};
+use ringfort_proto::access::maker::Maker;
+use ringfort_proto::access::rights::{Area, Subject};
+use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::access::{rights, scope};
+use ringfort_proto::control::{SessionKey, State};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+
+/// Who asks. Cheap to make and to clone: every request has one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Caller {
+    /// For logs, the audit and, with `via`, the owner of idempotency keys.
+    pub name: Arc<str>,
+    /// What the caller may do.
+    pub scopes: Arc<[Scope]>,
+    /// The data that the caller reaches; empty for all.
+    pub only: Arc<[Area]>,
+    pub via: Via,
+    /// Where they ask from; none through the control socket.
+    pub from: Option<IpAddr>,
+    /// Which session, where they came in with one.
+    pub session: Option<SessionKey>,
+    /// The number of their token, if they sent one.
+    pub token: Option<u64>,
+    /// Which device, if they sent the token of a fleet. It decides what they reach, not `only`.
+    pub device: Option<Arc<Device>>,
+    /// What bounds a device or a device token at this node.
+    pub share: Option<Arc<Share>>,
+}
+
+impl Caller {
+    /// The owner of this node, through the local control socket.
+    #[must_use]
+    pub fn local() -> Self {
+        Self { name: "local owner".into(), scopes: [Scope::Admin].into(), via: Via::Local, ..Self::anonymous(None) }
+    }
+
+    /// Nobody in particular.
+    #[must_use]
+    pub fn anonymous(from: Option<IpAddr>) -> Self {
+        Self {
+            name: "anonymous".into(),
+            scopes: [].into(),
+            only: [].into(),
+            via: Via::Anonymous,
+            from,
+            session: None,
+            token: None,
+            device: None,
+            share: None,
+        }
+    }
+
+    /// The token or session; `None` for the local owner and for anonymous callers.
+    #[must_use]
+    pub fn credential(&self) -> Option<Credential> {
+        let session = || self.session.map(|key| Credential::Session(key, Arc::clone(&self.scopes)));
+        self.token.map(Credential::Token).or_else(|| self.device.clone().map(Credential::Device)).or_else(session)
+    }
+
+    /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
+    pub fn as_maker(&self, state: &State) -> Result<Maker, NodeError> {
+        let now_ms = time::wall_ms();
+        let valid = self.credential().is_none_or(|credential| credential.is_valid(state, now_ms));
+        Maker::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(revoked)
+    }
+
+    /// Whether this caller may.
+    #[must_use]
+    pub fn may(&self, need: Need) -> bool {
+        (need == Need::Owner && self.via == Via::Local) || need.met_by(&self.scopes)
+    }
+
+    /// Refuses what this caller may not.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`], which names the scopes that are needed and those that the caller has.
+    pub fn check(&self, need: Need) -> Result<(), NodeError> {
+        if self.may(need) {
+            return Ok(());
+        }
+        let has = if self.scopes.is_empty() { "none".to_owned() } else { scope::in_words(&self.scopes) };
+        Err(NodeError::Forbidden(match (need.scopes(), self.via) {
+            ([], _) if need == Need::Site => "only the second site may, with the secret of its link".to_owned(),
+            ([], _) => "only the node's owner may, on its own machine, through the control socket".to_owned(),
+            (needed, Via::Session) => {
+                format!("this needs the scope {}; you have {has}; an admin can change that", scope::one_of(needed))
+            }
+            (needed, Via::Local | Via::Anonymous | Via::Token) => {
+                format!("this needs the scope {}; this token has {has}", scope::one_of(needed))
+            }
+        }))
+    }
+
+    /// Whether this caller reaches only a part of the data.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.device.is_some() || !self.only.is_empty()
+    }
+
+    /// Whether this caller reaches a key, or all keys with a prefix. A device reads and writes in different places.
+    #[must_use]
+    pub fn reaches(&self, need: Need, bucket: &str, target: Target<'_>) -> bool {
+        match &self.device {
+            Some(device) => device.reaches(need, bucket, target),
+            None => self.only.is_empty() || self.only.iter().any(|area| area.covers(bucket, target.bytes())),
+        }
+    }
+
+    /// Whether this caller has the scope, and reaches the key.
+    #[must_use]
+    pub fn may_at(&self, need: Need, bucket: &str, key: &Key) -> bool {
+        self.may(need) && self.reaches(need, bucket, Target::Key(key.as_bytes()))
+    }
+
+    /// Whether this caller reaches anything in a bucket, so that it may know how the bucket is.
+    #[must_use]
+    pub fn reaches_into(&self, bucket: &str) -> bool {
+        !self.is_limited() || self.only.iter().any(|area| area.bucket == bucket)
+    }
+
+    /// Whether this caller may do nothing but pull sinks.
+    #[must_use]
+    pub fn reaches_only_sinks(&self) -> bool {
+        !self.only.is_empty() && self.only.iter().all(|area| matches!(area.subject(), Subject::Sink(_)))
+    }
+
+    /// Refuses a patch whose `least` or `most` would tell this caller a number that it may not read.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`].
+    pub fn check_bounds(&self, action: &Action, bucket: &str, key: &Key) -> Result<(), NodeError> {
+        if matches!(action, Action::Patch(patch) if patch.has_bound()) && !self.may_at(Need::ReadValues, bucket, key) {
+            let why = "`least` and `most` need the right to read this key, because their answer tells of its value";
+            return Err(NodeError::Forbidden(format!("{why}; nothing was changed")));
+        }
+        Ok(())
+    }
+
+    /// What a caller is told who does not reach what it asked for.
+    #[must_use]
+    pub fn out_of_reach(&self, why: &str) -> NodeError {
+        let limits = self.device.as_ref().map_or_else(
+            || format!("this token reaches only {}", rights::in_words(&self.only)),
+            |device| device.in_words(),
+        );
+        NodeError::Forbidden(format!("{limits}; {why}"))
+    }
+
+    /// As the audit names it, now.
+    pub fn by(&self) -> By {
+        By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: time::wall_ms() }
+    }
+}
+
+/// 256 random bits: a secret that nobody guesses.
+///
+/// # Errors
+/// Where the kernel has no entropy yet.
+pub fn random_secret() -> Result<[u8; 32], NodeError> {
+    rng::array().map_err(|source| NodeError::Io { doing: "asking for randomness", source })
+}

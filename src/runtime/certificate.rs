@@ -1,0 +1,94 @@
+//! The cluster's certificate authority, and a certificate as people see it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+
+use ringfort_base::{codec, time};
+use ringfort_store::identity::{IdentityError, server};
+
+/// A customer's certificate that ends sooner than this is an alarm: time for an authority made of people.
+const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// Issued by the cluster's authority.
+pub const OWN: &str = "own";
+
+/// Given by the customer.
+pub const FILE: &str = "file";
+
+pub const UPLOADED: &str = "uploaded";
+
+/// A certificate for people.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct CertificateView {
+    /// `own`, issued by the cluster's authority; or the customer's, as `file` or `uploaded`.
+    pub origin: &'static str,
+    /// Names and addresses it is made out for.
+    pub names: Vec<String>,
+    pub issuer: String,
+    /// Milliseconds since 1970.
+    pub not_before_ms: u64,
+    /// Milliseconds since 1970.
+    pub not_after_ms: u64,
+    /// SHA-256 of it.
+    pub fingerprint: String,
+}
+
+impl CertificateView {
+    /// Whether the cluster's authority issued it.
+    #[must_use]
+    pub fn is_own(&self) -> bool {
+        self.origin == OWN
+    }
+
+    /// A sentence where it is a customer's and will not last much longer. An own one is renewed by itself.
+    #[must_use]
+    pub fn warning(&self, now_ms: u64) -> Option<String> {
+        let left = Duration::from_millis(self.not_after_ms.saturating_sub(now_ms));
+        if self.is_own() || left >= CERTIFICATE_WARN {
+            return None;
+        }
+        let (which, to_do) = match self.origin {
+            UPLOADED => ("uploaded certificate", "upload a new one under Settings, Certificates"),
+            _ => ("certificate in tls_cert", "replace the files and run `ringfort config reload`"),
+        };
+        let until = time::rfc3339(self.not_after_ms);
+        Some(if left.is_zero() {
+            format!("The {which} ended at {until}, and devices that check it do not connect; {to_do}")
+        } else {
+            format!("The {which} is valid until {until} only; {to_do}")
+        })
+    }
+}
+
+/// The authority of this node's cluster, for people and clients that want to trust it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Authority {
+    pub pem: String,
+    /// SHA-256 of it.
+    pub fingerprint: String,
+    /// The same, as bytes.
+    pub sha256: [u8; 32],
+}
+
+impl Authority {
+    pub fn read(identity_dir: &Path) -> Result<Self, IdentityError> {
+        let pem = server::authority(identity_dir)?;
+        let der = CertificateDer::from_pem_slice(pem.as_bytes())
+            .map_err(|error| IdentityError::Damaged { path: identity_dir.join("ca.pem"), reason: error.to_string() })?;
+        Ok(Self { fingerprint: fingerprint(&der), sha256: Sha256::digest(&der).into(), pem })
+    }
+}
+
+/// SHA-256 of a certificate in groups that can be read aloud: `sha256:9f86:d081:…`.
+#[must_use]
+pub fn fingerprint(der: &[u8]) -> String {
+    let hex = codec::hex(&Sha256::digest(der));
+    let groups: Vec<String> =
+        hex.as_bytes().chunks(4).map(|group| String::from_utf8_lossy(group).into_owned()).collect();
+    format!("sha256:{}", groups.join(":"))
+}

@@ -1,0 +1,106 @@
+//! Drives `proto::cluster::clock`, which decides how far to trust this node's wall clock.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::error::NodeError;
+use crate::procfs;
+use crate::stopping::Stopping;
+use crate::worker;
+use ringfort_base::{checksum, time};
+use ringfort_proto::cluster::clock::{Clock, Reading, Time};
+use ringfort_store as store;
+
+/// How often it is looked at the clock.
+const CLOCK_TICK: Duration = Duration::from_secs(1);
+/// How often it is written down what is known of the clock: what a kill takes of it counts as time for which the machine was
+/// off.
+const CLOCK_KEPT_EVERY: Duration = Duration::from_secs(3600);
+
+/// What is done about once an hour.
+const KEEPING: &str = "keeping what is known of the clock";
+
+/// The clock of this machine.
+pub struct WallClock {
+    dir: PathBuf,
+    /// Which start of the machine this is.
+    boot: u64,
+    known: Mutex<Clock>,
+}
+
+impl WallClock {
+    /// As it was kept in a directory. Else it is judged by the last start of the node; none: it starts for the first time.
+    ///
+    /// # Errors
+    /// Of the operating system.
+    pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
+        let name = procfs::boot();
+        let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };
+        let now = read(boot);
+        let known = match (store::clock::read(dir)?, last_start_ms) {
+            (Some(clock), _) => clock,
+            (None, Some(last_start_ms)) => Clock::after(last_start_ms, now),
+            (None, None) => Clock::begin(now),
+        };
+        Ok(Self { dir: dir.to_owned(), boot, known: Mutex::new(known) })
+    }
+
+    /// As of now.
+    fn look(&self) -> Clock {
+        let mut known = self.known.lock();
+        // Read under the lock: a later look is of a later time.
+        let jumped_ms = known.look(read(self.boot));
+        let clock = *known;
+        drop(known);
+        if let Some(jumped_ms) = jumped_ms {
+            tracing::warn!(seconds = jumped_ms / 1000, "the clock of this machine jumped");
+        }
+        clock
+    }
+
+    /// By which time something may be removed for its age.
+    pub fn time_to_remove(&self) -> Time {
+        self.look().time()
+    }
+
+    /// By how many milliseconds this machine's clock jumped of late.
+    pub fn jumped_ms(&self) -> Option<i64> {
+        self.look().jumped_ms()
+    }
+
+    /// Looks at the clock, and keeps what is known of it, until the node stops.
+    pub async fn run(self: Arc<Self>, stopping: Stopping) {
+        let mut kept = None;
+        loop {
+            let is_due = kept.is_none_or(|at| time::mono().saturating_duration_since(at) >= CLOCK_KEPT_EVERY);
+            let stops = stopping.has_begun();
+            let clock = self.look();
+            if is_due || stops {
+                let this = Arc::clone(&self);
+                let written = worker::block(KEEPING, move || {
+                    let kept = store::clock::write(&this.dir, &clock);
+                    kept.map_err(|source| NodeError::Io { doing: KEEPING, source })
+                });
+                if let Err(error) = written.await {
+                    tracing::warn!(%error, "after the next start expired values are removed later");
+                }
+                kept = Some(time::mono());
+            }
+            if stops {
+                return;
+            }
+            tokio::select! {
+                () = stopping.begun() => {}
+                () = tokio::time::sleep(CLOCK_TICK) => {}
+            }
+        }
+    }
+}
+
+fn read(boot: u64) -> Reading {
+    Reading { boot, steady_ms: time::since_boot_ms(), wall_ms: time::wall_ms() }
+}

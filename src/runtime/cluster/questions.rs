@@ -1,0 +1,155 @@
+//! Asks machines a [`Question`], whose answer travels as JSON, and names those that give none.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future;
+use ringfort_base::codec::Blob;
+use ringfort_base::time;
+use ringfort_proto::cluster::member::message::Serving;
+use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::cluster::Cluster;
+use crate::cluster::view::{Lane, NotAnswered};
+use ringfort_base::id::NodeId;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
+
+/// For an answer from memory: a page waits.
+pub const ASK_WITHIN: Duration = Duration::from_millis(1500);
+
+const NOT_UNDERSTOOD: &str = "its answer is not understood";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Unanswered {
+    pub machine: String,
+    pub why: String,
+}
+
+pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
+    serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| DiagnosisResponse::Json(Blob(json.into())))
+}
+
+/// One node's answer, or why it gave none.
+pub struct NodeReply {
+    pub node: NodeId,
+    pub found: Result<DiagnosisResponse, &'static str>,
+}
+
+impl Cluster {
+    /// Asks all members at once, and returns their replies in the order of their ids. `own` is this node's answer.
+    pub async fn diagnose_all(
+        self: &Arc<Self>,
+        request: &DiagnosisRequest,
+        own: impl Future<Output = DiagnosisResponse>,
+    ) -> Vec<NodeReply> {
+        let state = self.control.state();
+        let mut own = Some(own);
+        let mut asked = Vec::new();
+        for node in state.members.keys().copied().filter(|node| state.member(*node).is_some()) {
+            let own = own.take_if(|_| node == self.who.node);
+            asked.push(async move {
+                let found = match own {
+                    Some(own) => Ok(own.await),
+                    None => self.diagnose(node, request, ASK_WITHIN).await,
+                };
+                NodeReply { node, found }
+            });
+        }
+        future::join_all(asked).await
+    }
+
+    /// Asks one node. If that is this node, `own` is the answer.
+    pub async fn diagnose_one(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: &DiagnosisRequest,
+        own: impl Future<Output = DiagnosisResponse>,
+    ) -> Result<DiagnosisResponse, &'static str> {
+        if node == self.who.node { Ok(own.await) } else { self.diagnose(node, request, ASK_WITHIN).await }
+    }
+
+    /// Asks all other machines at once. The answers begin with this machine's `own`.
+    pub async fn ask_all<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        question: Question,
+        within: Duration,
+        own: impl Future<Output = T>,
+    ) -> (Vec<T>, Vec<Unanswered>) {
+        let state = self.control.state();
+        let others = state.members.keys().filter(|node| **node != self.who.node);
+        let others: Vec<_> = others.filter_map(|node| Some((*node, state.member(*node)?.name.clone()))).collect();
+        let asked = future::join_all(others.iter().map(|(node, _)| self.ask_json(*node, question.clone(), within)));
+        let (own, asked) = future::join(own, asked).await;
+        let (mut answers, mut unanswered) = (vec![own], Vec::new());
+        for ((_, machine), json) in others.into_iter().zip(asked) {
+            match json.and_then(|json| serde_json::from_slice(&json.0).map_err(|_other| NOT_UNDERSTOOD.to_owned())) {
+                Ok(answer) => answers.push(answer),
+                Err(why) => unanswered.push(Unanswered { machine, why }),
+            }
+        }
+        (answers, unanswered)
+    }
+
+    /// # Errors
+    /// Why there is no answer, for people.
+    pub async fn ask_json(
+        self: &Arc<Self>,
+        node: NodeId,
+        question: Question,
+        within: Duration,
+    ) -> Result<Blob, String> {
+        let release = self.control.state().member(node).map(|member| member.release.clone()).unwrap_or_default();
+        if !self.is_up(node) {
+            return Err("it is down".to_owned());
+        }
+        if Level::of(&release) < Level::ONE {
+            return Err(format!("it still runs release {release}"));
+        }
+        match self.diagnose(node, &DiagnosisRequest::Ask(question), within).await {
+            Ok(DiagnosisResponse::Json(json)) => Ok(json),
+            Ok(DiagnosisResponse::Refused(why)) => Err(why),
+            Ok(_) => Err(NOT_UNDERSTOOD.to_owned()),
+            Err(why) => Err(why.to_owned()),
+        }
+    }
+
+    /// # Errors
+    /// Why there is no answer, for people.
+    pub async fn diagnose(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: &DiagnosisRequest,
+        within: Duration,
+    ) -> Result<DiagnosisResponse, &'static str> {
+        let (steady_ms, left_ms) = (time::steady_ms().0, time::millis(within));
+        let request = Request::Diagnosis(Box::new(request.clone()));
+        let body =
+            RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }.encode();
+        match tokio::time::timeout(within, self.ask(node, Lane::Bulk, body, within))
+            .await
+            .unwrap_or(Err(NotAnswered::Silent))
+        {
+            Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
+            Ok(_) => Err(NOT_UNDERSTOOD),
+            Err(NotAnswered::NotSent) => Err("there is no connection to it"),
+            Err(NotAnswered::Silent) => Err("it did not answer in time"),
+        }
+    }
+
+    /// The machines that this one reaches and that answer requests for data, itself included if it does.
+    pub fn serving(&self) -> BTreeSet<NodeId> {
+        let serves = |seen: &PeerState| {
+            let says_so =
+                seen.news.as_ref().is_some_and(|news| matches!(news.serving, Serving::Yes | Serving::Draining));
+            says_so && seen.link == Link::Good && matches!(seen.status, Status::Up | Status::Suspect)
+        };
+        let sight = self.sight();
+        let others = sight.iter().filter(|(node, seen)| **node != self.who.node && serves(seen)).map(|(node, _)| *node);
+        others.chain(self.is_serving().then_some(self.who.node)).collect()
+    }
+}

@@ -1,0 +1,220 @@
+//! A view of the control state with its lookups, and the interface to the network.
+
+use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::error::NodeError;
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::{rng, time};
+use ringfort_net::peer::round_trips::Pings;
+use ringfort_proto::cluster::clock::Time;
+use ringfort_proto::cluster::ring::layout;
+use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::ring::numbers::BucketNumbers;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::{Bucket, State, restore};
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::{self, IndexKey};
+use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::log::book::Log;
+use ringfort_proto::log::entry::Addressees;
+use ringfort_proto::message::Ended;
+use ringfort_proto::site::exchange;
+use ringfort_proto::sources::definition::Mode;
+
+/// Why there is no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NotAnswered {
+    /// It never left this machine: nothing was done.
+    NotSent,
+    /// Nobody knows whether it was done.
+    Silent,
+}
+
+/// An answer on its way.
+pub type Waiting<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Which questions do not wait for which.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// Devices wait for it.
+    Requests,
+    /// Partitions on their way, and what was missed.
+    Bulk,
+}
+
+/// The way to other nodes.
+pub trait Wire: Send + Sync + 'static {
+    /// Asks a node; the answer comes within the time, or not at all.
+    fn ask(&self, to: NodeId, lane: Lane, body: &[u8], within: Duration) -> Waiting<Result<Vec<u8>, NotAnswered>>;
+    /// Tells a node something, as well as can be.
+    fn say(&self, to: NodeId, body: Vec<u8>);
+
+    /// Calls a member at these addresses from now on.
+    fn look_for(&self, node: NodeId, addresses: Vec<String>);
+
+    /// A member may be at this address too.
+    fn find(&self, node: NodeId, address: String);
+
+    /// Where a member is reached now; none where it is not.
+    fn reaches_at(&self, node: NodeId) -> Option<String>;
+
+    /// How long the smallest question to a member and its answer take of late; none where that is not known.
+    fn round_trip(&self, to: NodeId) -> Option<Duration>;
+
+    /// The last pings to a member.
+    fn pings(&self, to: NodeId) -> Pings;
+
+    /// How long ago anything came from a member; none where nothing ever did.
+    fn heard_ago(&self, from: NodeId) -> Option<Duration>;
+
+    /// Bytes that wait to be written to all members.
+    fn waiting_bytes(&self) -> usize;
+}
+
+/// A bucket, for those who know only its number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Known {
+    /// How concurrent writes are settled.
+    pub kind: Kind,
+    pub numbers: BucketNumbers,
+}
+
+/// The control state at one point of its log.
+pub struct View {
+    pub index: u64,
+    pub state: Arc<State>,
+    buckets: HashMap<BucketId, Known>,
+    /// See [`View::operation_scope`].
+    name_hashes: HashMap<BucketId, u64>,
+    /// Buckets that are shared with a second site.
+    linked: BTreeSet<BucketId>,
+    /// Buckets that an unfinished restore keeps closed.
+    closed: BTreeSet<String>,
+    /// The source that owns each mirrored bucket.
+    mirrors: BTreeMap<String, String>,
+    /// By the id of the bucket whose changes they hold.
+    pub logs: BTreeMap<BucketId, Log>,
+}
+
+impl View {
+    /// Of this state, behind so many entries.
+    pub fn new(index: u64, state: Arc<State>) -> Self {
+        let known = |bucket: &Bucket| Known { kind: bucket.definition.kind, numbers: bucket.numbers };
+        let buckets = state.buckets.values().map(|bucket| (bucket.id, known(bucket))).collect();
+        let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
+        let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
+        let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
+        let first = state.sections.first_bucket_of_level_two;
+        let newer = state.user_buckets().filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
+        let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
+        let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
+        let linked = linked.filter_map(|name| Some(state.buckets.get(name)?.id)).collect();
+        Self { index, logs: state.logs(), state, buckets, name_hashes, linked, closed, mirrors }
+    }
+
+    /// For how much longer the second site needs this tombstone, even if it has got it.
+    pub fn tombstone_kept_ms(&self, place: &IndexKey, object: &Object, time: Time) -> u64 {
+        let written_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
+        if self.linked.contains(&place.bucket()) {
+            exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
+        } else {
+            0
+        }
+    }
+
+    /// The bytes that make an `Idempotency-Key` that of one key. They come from the bucket's name, so that a second site
+    /// recognises a retry. A bucket from below level 2 keeps its number, or a retry across the update would count twice.
+    pub fn operation_scope(&self, place: &IndexKey) -> Vec<u8> {
+        match self.name_hashes.get(&place.bucket()) {
+            Some(name) => [&name.to_le_bytes(), place.user_key()].concat(),
+            None => place.as_bytes().to_vec(),
+        }
+    }
+
+    /// Refuses a write that would go round the fences of a register.
+    pub fn check_no_register(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.state.sections.fences.floors.is_empty() {
+            return Ok(());
+        }
+        Ok(self.state.check_no_register(bucket)?)
+    }
+
+    /// Refuses a client's write to a register, or to a mirror's bucket, where a later run would undo it.
+    pub fn check_writable(&self, bucket: &str) -> Result<(), NodeError> {
+        self.check_no_register(bucket)?;
+        let Some(source) = self.mirrors.get(bucket) else { return Ok(()) };
+        let why = format!("bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file");
+        Err(Reason::Conflict.because(why).into())
+    }
+
+    /// The log of a bucket, and the sinks that get a change which is made now.
+    pub fn log_of(&self, bucket: BucketId) -> Option<(BucketId, Addressees)> {
+        let log = self.logs.get(&bucket)?;
+        Some((log.id, log.sinks.addressees()?))
+    }
+
+    /// Who owns a partition.
+    #[must_use]
+    pub fn assignment(&self, partition: PartitionId) -> &Assignment {
+        self.state.layout.assignment(partition)
+    }
+
+    /// A bucket whose keys may be read and written.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`], [`NodeError::Restoring`].
+    pub fn named(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+        self.check_open(bucket)?;
+        self.defined(bucket)
+    }
+
+    /// # Errors
+    /// [`NodeError::Restoring`].
+    pub fn check_open(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.closed.contains(bucket) { Err(NodeError::Restoring { name: bucket.to_owned() }) } else { Ok(()) }
+    }
+
+    /// A bucket, also while a restore fills it.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
+        let known =
+            self.state.buckets.get(bucket).filter(|_| !key::is_internal_bucket(bucket) && !restore::is_marker(bucket));
+        known.ok_or_else(|| NodeError::NoSuchBucket { name: bucket.to_owned() })
+    }
+
+    /// A bucket by its number.
+    #[must_use]
+    pub fn bucket(&self, id: BucketId) -> Option<Known> {
+        self.buckets.get(&id).copied()
+    }
+}
+
+/// A rule of the layout for a core.
+pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
+    Quorum { owners: rule.owners.into_owned(), need: rule.need }
+}
+
+/// How a forwarded write ended, by whom.
+pub type EndedBy = (NodeId, Ended);
+
+/// Something that others cannot foresee; without entropy, that of the clock.
+#[must_use]
+pub fn draw() -> u64 {
+    rng::nonzero_u64().unwrap_or_else(|_no_entropy| now_ms())
+}
+
+/// The clock of the cores: never jumps while the process lives.
+#[must_use]
+pub fn now_ms() -> u64 {
+    time::steady_ms().0
+}

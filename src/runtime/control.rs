@@ -1,0 +1,259 @@
+//! The control state as subsystems use it: they read this node's copy, and change it in a caller's name with an entry in
+//! the audit.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::RwLock;
+use tokio::sync::watch;
+
+use crate::caller::Caller;
+use crate::cluster::status::Sight;
+use crate::cluster::view::{View, now_ms};
+use crate::control::catch_ups::CatchUps;
+use crate::error::NodeError;
+use ringfort_base::id::NodeId;
+use ringfort_base::time;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_control::group::Group;
+use ringfort_proto::access::credential::Credential;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Applied, Bucket, Command, Refused, State};
+
+pub mod buckets;
+mod catch_ups;
+mod contact;
+pub mod edits;
+
+/// This node's access to the control group.
+pub struct Control {
+    pub group: Group,
+    /// Why this node is out of the cluster, once it is.
+    pub cast_out: OnceLock<String>,
+    view: RwLock<Arc<View>>,
+    /// The index of `view`.
+    moved: watch::Sender<u64>,
+    catch_ups: CatchUps,
+    sight: watch::Receiver<Arc<Sight>>,
+    started: Instant,
+    /// Until when the last contact with the control group counts; see [`Self::age`].
+    contact_until_ms: AtomicU64,
+}
+
+impl Control {
+    pub fn new(group: Group, cast_out: OnceLock<String>, sight: watch::Receiver<Arc<Sight>>) -> Self {
+        let (index, state) = group.view();
+        let view = RwLock::new(Arc::new(View::new(index, state)));
+        Self {
+            group,
+            cast_out,
+            view,
+            moved: watch::Sender::new(index),
+            catch_ups: CatchUps::default(),
+            sight,
+            started: time::mono(),
+            contact_until_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// This node's copy of the control state.
+    #[must_use]
+    pub fn state(&self) -> Arc<State> {
+        self.group.state()
+    }
+
+    /// The control state as this node knows it, with what is looked up in it often.
+    #[must_use]
+    pub fn view(&self) -> Arc<View> {
+        let (index, state) = self.group.view();
+        let known = Arc::clone(&self.view.read());
+        if known.index >= index && Arc::ptr_eq(&known.state, &state) {
+            return known;
+        }
+        let next = Arc::new(View::new(index, state));
+        let mut view = self.view.write();
+        // Two may have read it in this order and come here in the other.
+        if index >= view.index {
+            *view = Arc::clone(&next);
+            self.moved.send_if_modified(|moved| std::mem::replace(moved, index) != index);
+        }
+        next
+    }
+
+    /// The control state as this node knows it, with this bucket in it. One that is not there may have been made on another
+    /// node a moment ago: before it is said to be missing, this node comes as far as who leads, where it can.
+    pub async fn view_with(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
+        let view = self.view();
+        if view.named(bucket).is_ok() {
+            return Ok(view);
+        }
+        self.catch_up_if_possible().await;
+        let view = self.view();
+        view.named(bucket)?;
+        Ok(view)
+    }
+
+    /// Comes as far as the leader, where there is one. Callers that ask at the same time share one question.
+    pub async fn catch_up_if_possible(&self) {
+        let ask = async {
+            if let Err(error) = self.group.catch_up().await {
+                tracing::debug!(%error, "what is not known here is taken for missing");
+            }
+        };
+        // Boxed, as each request would carry its size.
+        Box::pin(self.catch_ups.after_now(ask)).await;
+    }
+
+    /// Takes up every view as it comes, so that those who wait for one hear of it.
+    pub async fn follow_views(self: Arc<Self>) {
+        let mut views = self.group.watch();
+        while views.changed().await.is_ok() {
+            let _taken_up = self.view();
+        }
+    }
+
+    pub fn moved(&self) -> watch::Receiver<u64> {
+        self.moved.subscribe()
+    }
+
+    /// Waits until this node's view has come so far; whether it has in time.
+    pub async fn reach(&self, index: u64, until_ms: u64) -> bool {
+        if self.view().index >= index {
+            return true;
+        }
+        let mut moved = self.moved();
+        let left = Duration::from_millis(until_ms.saturating_sub(now_ms()));
+        tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
+    }
+
+    /// One bucket, as this node's copy has it.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
+        self.view().defined(name).cloned()
+    }
+
+    /// The same; one that is not known here may have been made elsewhere a moment ago, and is waited for.
+    ///
+    /// # Errors
+    /// [`NodeError::NoSuchBucket`].
+    pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
+        match self.view_with(name).await {
+            Ok(view) => view.defined(name).cloned(),
+            Err(error) => self.bucket_here(name).or(Err(error)),
+        }
+    }
+
+    /// Commits a command in a caller's name, with an entry in the audit where it changes something.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
+        let what = command.in_words_at(&self.state());
+        self.order_in_words(caller, what, command).await
+    }
+
+    /// The same in words of the caller's own choice.
+    pub async fn order_in_words(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
+        Box::pin(self.require_level(caller, command.level())).await?;
+        self.commit(caller, what, command).await
+    }
+
+    /// The gate for new formats: raises the cluster to this level if it is below. Call it before a feature stores or
+    /// sends anything that the previous release cannot read. [`Self::order`] does so for commands.
+    ///
+    /// # Errors
+    /// A 409 while a machine is away or runs an older release, or the way back to one is open.
+    pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
+        let Some(format) = level.format().filter(|_| self.state().level() < level) else { return Ok(()) };
+        // Checked here too, because an older release cannot even decode the command.
+        self.group.catch_up().await?;
+        self.state().check_raise(&format).map_err(NodeError::Control)?;
+        self.check_all_are_up()?;
+        let command = Command::RaiseLevel(format);
+        self.commit(caller, command.in_words(), command).await.map(drop)
+    }
+
+    /// For a feature that works below this level too, but better at it. Returns whether the cluster has the level.
+    pub async fn try_level(&self, caller: &Caller, level: Level) -> bool {
+        let state = self.state();
+        let may_raise = || level.format().is_some_and(|format| state.check_raise(&format).is_ok());
+        state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
+    }
+
+    /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
+    fn check_all_are_up(&self) -> Result<(), NodeError> {
+        let (state, sight) = (self.state(), Arc::clone(&self.sight.borrow()));
+        let mut away = sight.iter().filter(|(_, peer)| peer.status != Status::Up);
+        let Some(member) = away.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
+        let why =
+            format!("this needs a new format, and {} must be up for its first use; start or remove it", member.name);
+        Err(NodeError::Control(Refused::Level(why)))
+    }
+
+    async fn commit(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
+        let order = Command::Ordered { by: caller.by(), what, command: Box::new(command) };
+        Ok(self.group.propose(order).await?)
+    }
+
+    /// Checks that the caller of an open request has not lost access since the request began.
+    ///
+    /// # Errors
+    /// [`NodeError::Forbidden`] or [`NodeError::NotAMember`].
+    pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
+        caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
+    }
+
+    /// The same for a credential alone.
+    ///
+    /// # Errors
+    /// As [`Self::recheck`].
+    pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
+        self.check_membership()?;
+        if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
+    }
+
+    /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
+    pub fn check_membership(&self) -> Result<(), NodeError> {
+        if self.cast_out.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
+    }
+
+    /// Returns when a change of the control state leaves the caller without access.
+    pub async fn access_lost(&self, caller: &Caller) -> NodeError {
+        let mut moved = self.moved();
+        loop {
+            if let Err(error) = self.recheck(caller) {
+                return error;
+            }
+            if moved.changed().await.is_err() {
+                return NodeError::Stopping;
+            }
+        }
+    }
+
+    /// A node by its number, or by its name as long as it is in.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
+        let state = self.state();
+        let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
+        let by_name = || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == which));
+        let found = by_number.or_else(|| by_name().copied());
+        found.ok_or_else(|| NodeError::NotFound { what: "node", name: which.to_owned() })
+    }
+
+    /// What all nodes are called, also those that are removed.
+    #[must_use]
+    pub fn node_names(&self) -> BTreeMap<NodeId, String> {
+        self.state().members.iter().map(|(node, member)| (*node, member.name.clone())).collect()
+    }
+}
+
+pub fn revoked() -> NodeError {
+    NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
+}

@@ -1,0 +1,100 @@
+//! Creates, changes and lists buckets for the API and the console.
+
+use std::collections::BTreeSet;
+
+use crate::caller::Caller;
+use crate::control::Control;
+use crate::error::NodeError;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::schemas::SchemaCommand;
+use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
+use ringfort_proto::kv::bucket::{Class, Definition, Kind};
+
+/// A wish for a bucket: what is not named stays as it is, or is the default.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct BucketOptions {
+    /// How concurrent writes are settled.
+    pub kind: Option<Kind>,
+    pub n: Option<u8>,
+    /// For a read.
+    pub r: Option<u8>,
+    /// For a write.
+    pub w: Option<u8>,
+    /// Time to live in milliseconds, or none.
+    pub ttl_ms: Option<Option<u64>>,
+    pub class: Option<Class>,
+    /// Of a map bucket. They never change.
+    pub strong_fields: Option<BTreeSet<String>>,
+}
+
+impl Control {
+    /// Makes or changes a bucket. Returns whether it is new.
+    ///
+    /// # Errors
+    /// [`NodeError`].
+    pub async fn put_bucket(&self, caller: &Caller, name: &str, options: BucketOptions) -> Result<bool, NodeError> {
+        // What the wish leaves as it is, is as the newest definition has it, not as an older copy of it. Without who leads
+        // nothing is changed anyway.
+        self.group.catch_up().await?;
+        self.view().check_open(name)?;
+        if restore::is_marker(name) {
+            return Err(NodeError::Control(Refused::BadName("this name is reserved for restores".to_owned())));
+        }
+        let known = self.state().buckets.get(name).map(|bucket| bucket.definition.clone());
+        let definition = with_options(known.clone().unwrap_or_default(), &options);
+        self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
+        // Only from this level on do its refused states follow.
+        if known.is_some_and(|known| known.kind == Kind::Register && known.n != definition.n) {
+            self.require_level(caller, Level::TWO).await?;
+        }
+        let command = match options.strong_fields.filter(|strong| !strong.is_empty() || definition.kind == Kind::Map) {
+            Some(strong) => Command::Schema(SchemaCommand::PutMap { name: name.to_owned(), definition, strong }),
+            None => Command::PutBucket { name: name.to_owned(), definition },
+        };
+        let applied = self.order(caller, command).await?;
+        if applied == Applied::Made {
+            tracing::info!(bucket = name, "bucket made");
+        }
+        Ok(applied == Applied::Made)
+    }
+
+    /// All buckets by name.
+    #[must_use]
+    pub fn buckets(&self) -> Vec<(String, Bucket)> {
+        self.state().visible_buckets().map(|(name, bucket)| (name.clone(), bucket.clone())).collect()
+    }
+}
+
+/// The definition with these options. A smaller `n` takes `r` and `w` down to a majority with it where the options
+/// do not name them.
+fn with_options(mut old: Definition, options: &BucketOptions) -> Definition {
+    if let Some(n) = options.n {
+        let majority = n / 2 + 1;
+        old = Definition { n, r: majority, w: majority, ..old };
+    }
+    Definition {
+        kind: options.kind.unwrap_or(old.kind),
+        r: options.r.unwrap_or(old.r),
+        w: options.w.unwrap_or(old.w),
+        ttl_ms: options.ttl_ms.unwrap_or(old.ttl_ms),
+        class: options.class.unwrap_or(old.class),
+        n: old.n,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::BucketOptions;
+    use super::with_options;
+    use ringfort_proto::kv::bucket::Definition;
+
+    #[test]
+    fn a_wish_for_fewer_replicas_brings_their_majority() {
+        let one = with_options(Definition::default(), &BucketOptions { n: Some(1), ..BucketOptions::default() });
+        assert_eq!((one.n, one.r, one.w), (1, 1, 1));
+        let five =
+            with_options(Definition::default(), &BucketOptions { n: Some(5), w: Some(4), ..BucketOptions::default() });
+        assert_eq!((five.n, five.r, five.w), (5, 3, 4));
+        assert!(one.check().is_ok() && five.check().is_ok());
+    }
+}

@@ -1,0 +1,130 @@
+//! The disk of the data directory: whether it has room for new data, and temporary files for uploads.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::mpsc;
+
+use crate::error::NodeError;
+use crate::worker;
+use ringfort_store::data_dir;
+use ringfort_store::roots::Taken;
+use ringfort_store::space::Space;
+
+/// Pieces of a body that are written together.
+const PIECES_AT_ONCE: usize = 16;
+
+/// What was found at the last look.
+#[derive(Debug, Clone, Default)]
+pub struct Health {
+    pub space: Option<Space>,
+    /// A directory of this node that is not there any more, as a sentence begins.
+    pub gone: Option<String>,
+    /// A single file that the next start needs and will not find.
+    pub taken: Option<Taken>,
+    /// Less is free than is kept in reserve, bytes or files.
+    pub disk_full: bool,
+    /// The index hangs on one step.
+    pub index_slow: bool,
+    /// The index failed, and there was no room when it did.
+    pub index_lacked_room: bool,
+}
+
+impl Health {
+    /// What is written now would be found by no next start.
+    pub fn keeps_nothing(&self) -> bool {
+        self.gone.is_some() || matches!(self.taken, Some(Taken::Journal(_)))
+    }
+}
+
+/// The pieces of a body; an error ends it.
+pub type Pieces = mpsc::Receiver<io::Result<Bytes>>;
+
+/// The data disk. The monitor in `diagnostics` measures it twice a second.
+pub struct DataDisk {
+    dir: PathBuf,
+    reserve: AtomicU64,
+    pub health: RwLock<Health>,
+}
+
+impl DataDisk {
+    pub fn dir(&self) -> &std::path::Path {
+        &self.dir
+    }
+
+    pub fn new(dir: PathBuf, reserve: u64) -> Self {
+        Self { dir, reserve: AtomicU64::new(reserve), health: RwLock::default() }
+    }
+
+    /// Refuses new data while free space is below the reserve.
+    ///
+    /// # Errors
+    /// [`NodeError::DiskFull`], [`NodeError::NoFiles`], [`NodeError::FilesGone`].
+    pub fn check_space(&self) -> Result<(), NodeError> {
+        let health = self.health();
+        if health.keeps_nothing() {
+            return Err(NodeError::FilesGone);
+        }
+        let Health { space, disk_full, .. } = health;
+        if let Some(left) = space.and_then(|space| space.short_of_files()) {
+            return Err(NodeError::NoFiles { left });
+        }
+        if disk_full {
+            return Err(NodeError::DiskFull { reserve_mib: self.reserve() / (1024 * 1024) });
+        }
+        Ok(())
+    }
+
+    pub fn health(&self) -> Health {
+        self.health.read().clone()
+    }
+
+    /// Free bytes below which writes are refused.
+    #[must_use]
+    pub fn reserve(&self) -> u64 {
+        self.reserve.load(Ordering::Relaxed)
+    }
+
+    /// Changes them; the next look at the disk, half a second later at most, goes by them.
+    pub fn set_reserve(&self, bytes: u64) {
+        self.reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Creates a temporary file, which disappears when it is closed. It blocks.
+    pub fn unnamed_file(&self) -> std::io::Result<File> {
+        data_dir::unnamed(&self.dir)
+    }
+
+    /// Keeps a body in a file without a name, which is gone with the last who has it open.
+    pub async fn take_in(&self, mut body: Pieces) -> Result<File, NodeError> {
+        let failed = |source| NodeError::Io { doing: "keeping the upload", source };
+        let dir = self.dir.clone();
+        let mut file = worker::block("keeping the upload", move || data_dir::unnamed(&dir).map_err(failed)).await?;
+        while let Some(piece) = body.recv().await {
+            let broke = |error| NodeError::Unsuitable(format!("the upload broke off: {error}; nothing was stored"));
+            let mut pieces = vec![piece.map_err(broke)?];
+            while pieces.len() < PIECES_AT_ONCE
+                && let Ok(piece) = body.try_recv()
+            {
+                pieces.push(piece.map_err(broke)?);
+            }
+            self.check_space()?;
+            let written = worker::block("keeping the upload", move || {
+                pieces.iter().try_for_each(|piece| file.write_all(piece)).map_err(failed)?;
+                Ok(file)
+            });
+            file = written.await?;
+        }
+        Ok(file)
+    }
+
+    /// Free and total space at the last measurement.
+    #[must_use]
+    pub fn space(&self) -> Option<Space> {
+        self.health.read().space
+    }
+}

@@ -1,0 +1,27 @@
+//! A task panics while the drill file says `panic-kept`. This exercises task restarts, and the takeover when they do
+//! not help.
+
+use std::path::PathBuf;
+
+use crate::drill::{CUT_FILE, read};
+use crate::worker;
+use ringfort_base::limits::CUT_FILE_EVERY;
+
+/// The word.
+const WORD: &str = "panic-kept";
+
+/// Begins to look at the file, where one is named.
+pub fn begin() {
+    let Some(path) = std::env::var_os(CUT_FILE).map(PathBuf::from) else { return };
+    worker::keep("drilled", move || fail_on_order(path.clone()));
+}
+
+#[expect(clippy::panic, reason = "a drill: this is what it is for")]
+async fn fail_on_order(path: PathBuf) {
+    loop {
+        if read(&path).split_whitespace().any(|word| word == WORD) {
+            panic!("a drill made this task fail");
+        }
+        tokio::time::sleep(CUT_FILE_EVERY).await;
+    }
+}

@@ -1,0 +1,288 @@
+//! [`NodeError`] says why a node refuses a request. Its variants follow what the caller can do next. Each message says
+//! whether anything changed.
+
+use std::time::Duration;
+
+use ringfort_base::id::NodeId;
+use ringfort_control::consensus::ProposeError;
+use ringfort_proto::cluster::member::view::MayReturn;
+use ringfort_proto::control::Refused;
+use ringfort_proto::kv::causal::token::BadContext;
+use ringfort_proto::kv::key::KeyError;
+use ringfort_proto::kv::map::patch::Fault;
+use ringfort_proto::kv::object::BadContentType;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::message::Failure;
+use ringfort_proto::tasks::TaskError;
+use ringfort_store::partition::StoreError;
+
+/// Why the node refuses.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
+    Busy,
+    /// `has` says what the caller holds already.
+    #[error("this {} has {has} at this machine, which is its share; nothing was changed", if *is_device { "device" } else { "token" })]
+    ShareUsedUp { is_device: bool, has: String },
+    #[error(
+        "this {} has written the {volume} that it may write in an hour; nothing was changed; {} sets that",
+        if *is_device { "device" } else { "token" },
+        if *is_device { "its fleet's `volume`" } else { "`token_volume` in the configuration" }
+    )]
+    VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
+    /// The bucket is not there.
+    #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
+    NoSuchBucket { name: String },
+    #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
+    Restoring { name: String },
+    #[error("the restore stopped ({}); run the same command again to finish it", .0.to_string().split("; ").next().unwrap_or_default())]
+    RestoreStopped(Box<NodeError>),
+    /// `named` has the first of them, each with its reason.
+    #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
+    RestoreIncomplete { count: u64, named: Vec<String> },
+    /// The caller's rights are not enough; says which would be, and which there are.
+    #[error("{0}")]
+    Forbidden(String),
+    /// The key is not one.
+    #[error("{0}; nothing was changed")]
+    BadKey(#[from] KeyError),
+    /// The context is not one.
+    #[error("{0}; nothing was changed")]
+    BadContext(#[from] BadContext),
+    /// The content type is not one.
+    #[error("{0}; nothing was changed")]
+    BadContentType(#[from] BadContentType),
+    /// A parameter is out of its range.
+    #[error("{field}: {reason}; nothing was changed")]
+    OutOfRange { field: &'static str, reason: String },
+    #[error("{0}; nothing was changed")]
+    Refused(#[from] Refusal),
+    /// A patch cannot be read, or does not suit its bucket.
+    #[error("{0}; nothing was changed")]
+    BadPatch(String),
+    /// One field of a patch does not fit the record.
+    #[error("{named}: {fault}; nothing was changed")]
+    Field { named: String, fault: Fault },
+    #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
+    IndexBuilding(String),
+    /// What is stored for this key is damaged; it is not served and not replaced.
+    #[error("what is stored for this key is damaged: {detail}")]
+    Corrupt {
+        /// What does not fit.
+        detail: String,
+    },
+    /// The values of a key together are too large.
+    #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
+    TooLarge {
+        /// Bytes.
+        len: usize,
+    },
+    #[error("this node is stopping; nothing was changed; use another")]
+    Stopping,
+    /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
+    #[error("this machine is no longer in the cluster and accepts no token or sign-in; use another machine")]
+    NotAMember,
+    /// The index cannot be read.
+    #[error("{detail}; nothing was changed; the node starts anew and rebuilds it")]
+    IndexFailed { detail: String },
+    /// The node ended in between.
+    #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
+    Unknown,
+    #[error("{}", whole(.0))]
+    Control(Refused),
+    /// Too few owners answered.
+    #[error(
+        "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
+    )]
+    TooFewOwners { answered: usize, need: usize },
+    /// What was read could not be put on enough owners in time.
+    #[error("the value is on too few machines to be safe, and could not be copied to more in time; try again")]
+    NotSettled,
+    /// Too few owners said in time that they hold it.
+    #[error(
+        "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be stored; repeat \
+         it with the same Idempotency-Key",
+        those(acked_by)
+    )]
+    OutcomeUnknown { acked_by: Vec<NodeId> },
+    /// The control group takes no changes.
+    #[error(
+        "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and values are \
+         read and written as before; try again when more machines are up (`ringfort members` shows them)"
+    )]
+    NoControl { reason: String },
+    /// What may have been taken from the caller meanwhile is not known here.
+    #[error(
+        "this machine has had no contact with the machines that decide on settings for {}, so it cannot check whether you \
+         may still do this; nothing was changed, and values are read and written as before; use another machine, or run \
+         `ringfort` on this machine itself (`ringfort members` shows which are up)",
+        age.map_or_else(|| "as long as it runs".to_owned(), |age| format!("{:.1} s", age.as_secs_f64()))
+    )]
+    NoContact {
+        /// How long ago it had; none: not since its start.
+        age: Option<Duration>,
+    },
+    /// The control group could lose its majority by it.
+    #[error("{0}")]
+    FewVoters(String),
+    /// Whoever is up leaves, and is not struck off.
+    #[error("node {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others")]
+    StillUp(NodeId),
+    /// It may be back in a moment, and would be refused for ever.
+    #[error("{}; nothing was changed; {}", may_return(*node, *why), instead(*node, *why))]
+    MayReturn { node: NodeId, why: MayReturn },
+    /// More replicas were asked for than there are owners.
+    #[error("{wanted} copies were asked for, but only {owners} machine(s) store this key; nothing was changed")]
+    NoQuorum { wanted: u8, owners: u8 },
+    /// Free space is below the reserve.
+    #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
+    DiskFull { reserve_mib: u64 },
+    #[error(
+        "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up (`ringfort sink ls`)"
+    )]
+    LogFull,
+    /// Next to no file can be made.
+    #[error(
+        "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \
+         go on; remove files that are not needed, and it goes on by itself"
+    )]
+    NoFiles {
+        /// How many can still be made.
+        left: u64,
+    },
+    /// Its directories were removed or renamed.
+    #[error(
+        "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another machine; the \
+         alarm `files_gone` says what to do"
+    )]
+    FilesGone,
+    /// The journal could not grow.
+    #[error("the disk is full; nothing was stored")]
+    NoSpace,
+    /// The index did not catch up within the budget.
+    #[error("the list could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
+    TooSlow { budget: Duration },
+    /// Something is not there.
+    #[error("there is no {what} `{name}`; nothing was changed")]
+    NotFound { what: &'static str, name: String },
+    /// Another node does not say what it was asked.
+    #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
+    NotTold { node: NodeId, why: &'static str },
+    /// The second site refused, or was not reached.
+    #[error("{0}")]
+    OtherSite(String),
+    /// An import or export cannot be done as asked.
+    #[error("{0}")]
+    Unsuitable(String),
+    /// An import stopped at some row.
+    #[error("line {line}: {source}; the rows before it are stored; repeat the import to go on")]
+    Interrupted { line: u64, source: Box<NodeError> },
+    /// The configuration is not good.
+    #[error("the new configuration is not used: {0}; the old one stays in use")]
+    BadConfig(String),
+    /// A part of the machine failed.
+    #[error("{doing}: {source}; nothing was changed")]
+    Io { doing: &'static str, source: std::io::Error },
+}
+
+/// Some refusals say what to do behind it.
+fn whole(refused: &Refused) -> String {
+    let text = refused.to_string();
+    if text.contains("nothing was changed") { text } else { format!("{text}; nothing was changed") }
+}
+
+fn may_return(node: NodeId, why: MayReturn) -> String {
+    match why {
+        MayReturn::IsUp => format!("node {node} is up"),
+        MayReturn::Restarts => format!("node {node} is restarting"),
+        MayReturn::WasThere { ago_ms } => format!("node {node} was there {} ago and may come back", minutes(ago_ms)),
+        MayReturn::TooEarly { watched_ms } => {
+            format!("node {node} may still come back: this machine has waited for it for only {}", minutes(watched_ms))
+        }
+    }
+}
+
+/// What to do where a node is not to be given up.
+fn instead(node: NodeId, why: MayReturn) -> String {
+    match why {
+        MayReturn::IsUp | MayReturn::Restarts => {
+            format!(
+                "wait until it is back; then `ringfort leave {node}` lets it go with nothing lost; if it never comes back, say so: \
+                 tick \"It never comes back\", or give `--gone-for-good`, in the API `\"gone_for_good\": true`"
+            )
+        }
+        MayReturn::WasThere { .. } | MayReturn::TooEarly { .. } => format!(
+            "start it again, or let a new machine take its place (`ringfort replace {node}`); if you know that it never \
+             comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API `\"gone_for_good\": true`"
+        ),
+    }
+}
+
+fn minutes(ms: u64) -> String {
+    match ms / 60_000 {
+        0 => "less than a minute".to_owned(),
+        minutes => format!("{minutes} min"),
+    }
+}
+
+fn those(nodes: &[NodeId]) -> String {
+    let names: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
+    if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
+}
+
+impl From<StoreError> for NodeError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::Corrupt { detail } => Self::Corrupt { detail },
+            StoreError::Busy => Self::Busy,
+            StoreError::TooLarge { len } => Self::TooLarge { len },
+            // The next try goes by what is there now.
+            StoreError::BelowFloor => Self::Busy,
+            StoreError::NoSpace => Self::NoSpace,
+            StoreError::Adrift => Self::FilesGone,
+            StoreError::Closed => Self::Stopping,
+            StoreError::Index(error) => Self::IndexFailed { detail: error.to_string() },
+            StoreError::Unknown => Self::Unknown,
+        }
+    }
+}
+
+impl From<ProposeError> for NodeError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::Refused(Refused::NotFound { what: "bucket", name }) => Self::NoSuchBucket { name },
+            ProposeError::Refused(Refused::NotFound { what, name }) => Self::NotFound { what, name },
+            ProposeError::Refused(refused) => Self::Control(refused),
+            ProposeError::NoSpace => Self::NoSpace,
+            ProposeError::Unavailable { reason } => Self::NoControl { reason },
+            ProposeError::Unknown => Self::Unknown,
+        }
+    }
+}
+
+impl From<TaskError> for NodeError {
+    fn from(error: TaskError) -> Self {
+        Self::Control(error.into())
+    }
+}
+
+impl From<Refused> for NodeError {
+    fn from(refused: Refused) -> Self {
+        Self::Control(refused)
+    }
+}
+
+impl From<Failure> for NodeError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused(refusal) => Self::Refused(refusal),
+            Failure::Busy => Self::Busy,
+            Failure::LogFull => Self::LogFull,
+            Failure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
+            Failure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
+            Failure::TooLarge { len } => Self::TooLarge { len: usize::try_from(len).unwrap_or(usize::MAX) },
+            Failure::Corrupt(detail) => Self::Corrupt { detail },
+            Failure::NoQuorum { answered, need } => Self::TooFewOwners { answered: answered.into(), need: need.into() },
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! What every subsystem of a node builds on: errors, background tasks, the control state, requests to other nodes, the
+//! data disk, admission and settings. [`Runtime`] holds one of each.
+
+use std::sync::Arc;
+
+use crate::addresses::Addresses;
+use crate::admission::Permits;
+use crate::certificate::Authority;
+use crate::clock::WallClock;
+use crate::cluster::Cluster;
+use crate::control::Control;
+use crate::disk::DataDisk;
+use crate::settings::Configuration;
+use crate::stopping::Stopping;
+use crate::telemetry::Telemetry;
+use ringfort_store::partition::open::DiskStore;
+
+pub mod addresses;
+pub mod admission;
+pub mod caller;
+pub mod certificate;
+pub mod clock;
+pub mod cluster;
+pub mod connections;
+pub mod control;
+pub mod disk;
+pub mod drill;
+pub mod error;
+pub mod procfs;
+pub mod program;
+pub mod settings;
+pub mod stopping;
+pub mod subsystem;
+pub mod telemetry;
+pub mod vendor;
+pub mod worker;
+
+/// The constructor of a subsystem takes what it needs from here.
+pub struct Runtime {
+    pub addresses: Arc<Addresses>,
+    pub authority: Arc<Authority>,
+    pub clock: Arc<WallClock>,
+    pub cluster: Arc<Cluster>,
+    pub configuration: Arc<Configuration>,
+    pub control: Arc<Control>,
+    pub disk: Arc<DataDisk>,
+    pub permits: Arc<Permits>,
+    pub store: Arc<DiskStore>,
+    pub telemetry: Arc<Telemetry>,
+    /// Begins when the node takes no new work: `readyz` answers 503, and streams end.
+    pub stopping: Stopping,
+    /// Begins later, when no request is left. Gossip and the black box go on until then.
+    pub closing: Stopping,
+}

@@ -1,0 +1,245 @@
+//! The configuration in force: this machine's own, which `app` reads from its file, over the settings of the cluster.
+//! Subsystems watch [`Settings`], so a change holds without a restart.
+
+pub mod mail;
+pub mod release_keys;
+pub mod secrets;
+pub mod shared;
+pub mod support;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::certificate::CertificateView;
+use crate::cluster::Cluster;
+use crate::control::Control;
+use crate::error::NodeError;
+use crate::settings::mail::MailOptions;
+use crate::settings::support::Support;
+use crate::vendor::Vendor;
+use crate::worker;
+use ringfort_config::Config;
+use ringfort_config::shared::short;
+use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
+use ringfort_proto::kv::backup::Schedule;
+
+/// Wishes that wait: one is read at a time, and a second one would find the same.
+const RELOADS_WAITING: usize = 4;
+
+/// One key of the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ConfigEntry {
+    pub key: &'static str,
+    pub value: String,
+    /// Where that came from: `default`, `FILE:LINE`, a variable or a flag.
+    pub source: String,
+    /// What was read since and waits for a restart.
+    pub pending: Option<String>,
+    /// Whether a reload changes it without a restart.
+    pub live: bool,
+    pub help: &'static str,
+}
+
+/// What is in force on this machine.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    /// Names of this node besides its own, as configured.
+    pub names: Vec<String>,
+    /// `HOST:PORT` of what tasks may call besides this machine.
+    pub may_call: Vec<String>,
+    /// The directory whose files sources may import.
+    pub import_dir: Option<PathBuf>,
+    /// The most that change logs take; none: a share of the disk.
+    pub log_bytes_max: Option<u64>,
+    /// Origins of web pages that may use the data routes.
+    pub cors_origins: Vec<String>,
+    /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
+    pub token_volume: u64,
+    pub backups: Option<Schedule>,
+    pub mail: Option<MailOptions>,
+    pub support: Support,
+    /// Where releases come from.
+    pub vendor: Option<Vendor>,
+    /// Keys of vendors, or files with one.
+    pub update_keys: Vec<String>,
+    /// The socket of this machine's `snmpd`.
+    pub snmp: Option<PathBuf>,
+    /// For people, without secrets.
+    pub config: Vec<ConfigEntry>,
+    /// What is shown to clients; none where nothing speaks HTTPS.
+    pub certificate: Option<CertificateView>,
+    /// Why what was configured last is not in force.
+    pub refused: Option<String>,
+}
+
+/// What `app` knows of this machine's own configuration.
+#[derive(Debug, Clone)]
+pub struct Machine {
+    pub in_force: Config,
+    /// As read last: it differs where a restart is needed.
+    pub read: Config,
+    pub certificate: Option<CertificateView>,
+    pub refused: Option<String>,
+}
+
+/// What a reload did.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Reloaded {
+    /// Keys with a new value in force.
+    pub changed: Vec<&'static str>,
+    /// The same with their old and new values, for the audit.
+    #[serde(skip)]
+    pub changes: Vec<String>,
+    /// Keys whose new value needs a restart.
+    pub needs_restart: Vec<&'static str>,
+    /// Whether another certificate is shown now.
+    pub certificate_changed: bool,
+    pub warnings: Vec<String>,
+}
+
+/// What `app` is asked to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reload {
+    All,
+    Certificate,
+    /// Reads all, and changes nothing: would a start succeed?
+    Check,
+}
+
+/// The answer is what was done, or why nothing was.
+pub type ReloadRequest = (Reload, oneshot::Sender<Result<Reloaded, String>>);
+
+/// Combines the machine's configuration with the cluster's settings, and changes the latter.
+pub struct Configuration {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    data: PathBuf,
+    machine: Mutex<Machine>,
+    in_force: watch::Sender<Arc<Settings>>,
+    reloads: OnceLock<mpsc::Sender<ReloadRequest>>,
+}
+
+impl Configuration {
+    pub fn new(config: Config, data: PathBuf, control: Arc<Control>, cluster: Arc<Cluster>) -> Self {
+        let machine = Mutex::new(Machine { in_force: config.clone(), read: config, certificate: None, refused: None });
+        let this =
+            Self { control, cluster, data, machine, in_force: watch::Sender::default(), reloads: OnceLock::new() };
+        this.change_machine(|_| {});
+        this
+    }
+
+    #[must_use]
+    pub fn now(&self) -> Arc<Settings> {
+        Arc::clone(&self.in_force.borrow())
+    }
+
+    pub fn watch(&self) -> watch::Receiver<Arc<Settings>> {
+        self.in_force.subscribe()
+    }
+
+    /// Puts the result in force, together with the latest settings of the cluster.
+    pub fn change_machine(&self, change: impl FnOnce(&mut Machine)) {
+        // Held to the end, so that an older result never replaces a newer one.
+        let mut machine = self.machine.lock();
+        change(&mut machine);
+        let state = self.control.state();
+        self.in_force.send_replace(Arc::new(combine(
+            &machine,
+            &state.sections.settings,
+            &self.data,
+            &self.cluster.who.name,
+        )));
+    }
+
+    /// Follows the settings of the cluster.
+    pub async fn run(self: Arc<Self>) {
+        let (mut moved, mut known) = (self.control.moved(), None);
+        loop {
+            let settings = self.control.state().sections.settings.clone();
+            if known.as_ref() != Some(&settings) {
+                self.change_machine(|_| {});
+                let (data, key) = (self.data.clone(), settings.get("support_key").map(|key| key.reveal().to_owned()));
+                if let Err(error) =
+                    worker::block("noting the vendor's key", move || support::keep_key(&data, key.as_deref())).await
+                {
+                    tracing::warn!(%error, "a rescue console would not know the vendor's key");
+                }
+                known = Some(settings);
+            }
+            if moved.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Wishes come here from now on; the first caller hears them.
+    pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
+        let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
+        let _already_heard = self.reloads.set(sender);
+        receiver
+    }
+
+    /// # Errors
+    /// [`NodeError::BadConfig`]: then everything is as before.
+    pub async fn reload(&self, what: Reload) -> Result<Reloaded, NodeError> {
+        let (request, answer) = oneshot::channel();
+        let reloads = self.reloads.get().ok_or(NodeError::Stopping)?;
+        reloads.try_send((what, request)).map_err(|_full_or_gone| NodeError::Busy)?;
+        answer.await.map_err(|_gone| NodeError::Stopping)?.map_err(NodeError::BadConfig)
+    }
+
+    /// Whether this is the node's own name or one of the configured ones.
+    #[must_use]
+    pub fn is_called(&self, name: &str) -> bool {
+        let is = |known: &String| known.eq_ignore_ascii_case(name);
+        is(&self.cluster.who.name) || self.now().names.iter().any(is)
+    }
+}
+
+fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &str) -> Settings {
+    let config = machine.in_force.with_cluster(shared);
+    let vendor = |key, url: String| {
+        // An admin must not get the owner's secret through a proxy or an authority of their own.
+        let is_owners = !config.is_of_cluster(key);
+        let is_ignored = |way: &&str| is_owners && config.is_of_cluster(way) && secrets::reveals(way, &url);
+        let ignored = secrets::WAYS.into_iter().find(is_ignored);
+        let way = |way| config.named(way).filter(|_| ignored != Some(way));
+        Vendor { proxy: way("update_proxy"), authorities: way("update_ca"), ignored, url }
+    };
+    let read = machine.read.with_cluster(shared);
+    let entries = config.rows().zip(read.rows()).map(|(row, read)| ConfigEntry {
+        key: row.key,
+        value: short(row.value),
+        source: row.source.to_string(),
+        pending: (read.value != row.value).then(|| short(read.value)),
+        live: row.live,
+        help: row.help,
+    });
+    // A relative path in a machine's file starts at the working directory, as it always has.
+    let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };
+    Settings {
+        names: config.names(),
+        may_call: config.may_call(),
+        import_dir: config.import_dir(),
+        log_bytes_max: config.log_bytes_max(),
+        cors_origins: config.cors_origins(),
+        token_volume: config.token_volume(),
+        backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
+        mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
+        support: Support {
+            key: config.support_key(),
+            upload: config.support_url().map(|url| vendor("support_url", url)),
+            mail: config.list("support_mail"),
+        },
+        vendor: config.update_url().map(|url| vendor("update_url", url)),
+        update_keys: config.list("update_keys"),
+        snmp: config.named("snmp_master").map(Into::into),
+        config: entries.collect(),
+        certificate: machine.certificate.clone(),
+        refused: machine.refused.clone(),
+    }
+}

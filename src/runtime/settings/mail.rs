@@ -1,0 +1,199 @@
+//! What the configuration says of mail, and the head of each mail that follows from it.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use lettre::Message;
+use lettre::message::{Mailbox, MultiPart, SinglePart};
+
+use crate::settings::support::Support;
+use ringfort_base::rng;
+use ringfort_config::Config;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::settings::MAIL_SERVER;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MailOptions {
+    /// `smtps://` for TLS from the first byte, `smtp://` for STARTTLS; HOST or HOST:PORT behind it.
+    pub server: String,
+    pub user: String,
+    password: Option<Password>,
+    pub from: String,
+    pub to: Vec<String>,
+    /// PEM text or a file of authorities; `None` for those of the system.
+    pub authorities: Option<String>,
+    /// Whether the cluster has a `mail_ca` that this machine must not use.
+    ignores_authorities: bool,
+    /// Whether a mail comes each Monday though nothing is wrong: who gets none knows that mail does not work.
+    pub is_weekly: bool,
+    /// The name with which this machine greets the relay.
+    pub host: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Password {
+    /// Its first line.
+    File(PathBuf),
+    OfCluster(Secret),
+}
+
+/// Host, port, and whether the relay speaks TLS from the first byte.
+pub fn place(server: &str) -> Option<(String, u16, bool)> {
+    let (scheme, rest) = server.trim_end_matches('/').split_once("://")?;
+    let is_wrapped = scheme == "smtps";
+    let (host, port) = match rest.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => (rest, if is_wrapped { 465 } else { 587 }),
+    };
+    let is_host = !host.is_empty() && !host.contains([' ', '/', '?']);
+    is_host.then(|| (host.trim_matches(['[', ']']).to_owned(), port, is_wrapped))
+}
+
+fn mailbox(text: &str) -> Result<Mailbox, String> {
+    if text.contains(char::is_control) {
+        return Err(format!("{text:?} has a control character"));
+    }
+    text.parse().map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
+}
+
+/// Checks the value of a setting that concerns mail.
+pub fn check(key: &str, value: &str) -> Result<(), String> {
+    match key {
+        MAIL_SERVER => place(value).map(drop).ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
+        "mail_from" => mailbox(value).map(drop),
+        "mail_to" | "support_mail" => {
+            value.split(',').map(str::trim).filter(|it| !it.is_empty()).try_for_each(|it| mailbox(it).map(drop))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl MailOptions {
+    pub fn of(config: &Config, shared_password: Option<&Secret>, name: &str) -> Option<Self> {
+        // The owner's password goes only to the owner's relay: an admin must not get it by naming another one.
+        let file = config.named("mail_password_file").filter(|_| !config.is_of_cluster(MAIL_SERVER));
+        // Nor by naming an authority that lets another server pass for that relay.
+        let ignores_authorities = file.is_some() && config.is_of_cluster("mail_ca");
+        let password =
+            file.map(|file| Password::File(file.into())).or_else(|| shared_password.cloned().map(Password::OfCluster));
+        // RFC 5321 §4.1.4 asks for the full name, which the kernel often does not have.
+        let full_name = config.names().into_iter().find(|name| name.contains('.') && name.parse::<IpAddr>().is_err());
+        Some(Self {
+            server: config.named(MAIL_SERVER)?,
+            user: config.named("mail_user").unwrap_or_default(),
+            password,
+            from: config.named("mail_from").unwrap_or_else(|| format!("ringfort@{name}")),
+            to: config.list("mail_to"),
+            authorities: config.named("mail_ca").filter(|_| !ignores_authorities),
+            ignores_authorities,
+            is_weekly: config.named("mail_weekly").is_some_and(|value| value == "true"),
+            host: full_name.unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
+        })
+    }
+
+    /// What to do when no authority vouches for the relay.
+    pub fn certificate_advice(&self) -> &'static str {
+        if self.ignores_authorities {
+            "this machine has its own `mail_password_file`, so it ignores the cluster's `mail_ca`; set `mail_ca` in its file"
+        } else {
+            "give its authority, or its own certificate, in `mail_ca`"
+        }
+    }
+
+    /// The same relay, with those who get bundles. A site without a support address sends them to `mail_to`.
+    pub fn for_bundles(&self, support: &Support) -> Option<Self> {
+        let to = if support.mail.is_empty() { &self.to } else { &support.mail };
+        (!to.is_empty()).then(|| Self { to: to.clone(), ..self.clone() })
+    }
+
+    /// Blocks.
+    pub fn password(&self) -> Result<Option<String>, String> {
+        Ok(match &self.password {
+            None => None,
+            Some(Password::OfCluster(secret)) => Some(secret.reveal().to_owned()),
+            Some(Password::File(file)) => {
+                let text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
+                Some(text.trim_start_matches('\u{feff}').lines().next().unwrap_or_default().to_owned())
+            }
+        })
+    }
+
+    pub fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, String> {
+        let id = format!("<{:032x}@ringfort>", rng::u128().map_err(|error| error.to_string())?);
+        let mut message = Message::builder().from(mailbox(&self.from)?).subject(one_line(subject)).message_id(Some(id));
+        for to in &self.to {
+            message = message.to(mailbox(to)?);
+        }
+        message.multipart(parts).map(|message| message.formatted()).map_err(|error| error.to_string())
+    }
+
+    pub fn text(&self, subject: &str, text: String) -> Result<Vec<u8>, String> {
+        self.message(subject, MultiPart::mixed().singlepart(SinglePart::plain(text)))
+    }
+}
+
+/// For a header, also where the text comes from somebody else: a line end would begin another one.
+pub fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{MailOptions, place};
+    use ringfort_config::Config;
+    use ringfort_proto::control::secret::Secret;
+
+    #[test]
+    fn the_password_in_a_machines_file_never_goes_to_a_relay_that_an_admin_named() {
+        let machine = Config::from_text("mail_user = \"u\"\nmail_password_file = \"/etc/passwd\"").unwrap();
+        let config = machine.with_cluster(&[("mail_server".to_owned(), Secret::new("smtp://other".to_owned()))].into());
+        assert_eq!(MailOptions::of(&config, None, "n1").unwrap().password(), Ok(None));
+    }
+
+    #[test]
+    fn a_machine_that_ignores_the_clusters_authority_says_so() {
+        let machine = Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"").unwrap();
+        let config = machine.with_cluster(&[("mail_ca".to_owned(), Secret::new("/ca.pem".to_owned()))].into());
+        let ignoring = MailOptions::of(&config, None, "n1").unwrap();
+        assert_eq!(ignoring.authorities, None);
+        assert!(ignoring.certificate_advice().contains("ignores the cluster's `mail_ca`"));
+        assert!(!options().certificate_advice().contains("ignores"));
+    }
+
+    fn options() -> MailOptions {
+        let config =
+            Config::from_text("mail_server = \"smtp://relay\"\nmail_to = \"Support <help@vendor.example>\"").unwrap();
+        MailOptions::of(&config, None, "n1").unwrap()
+    }
+
+    #[test]
+    fn a_line_end_in_a_subject_begins_no_header() {
+        let mail = String::from_utf8(options().text("n1\r\nBcc: all@site.example", "x".to_owned()).unwrap()).unwrap();
+        let (head, _) = mail.split_once("\r\n\r\n").unwrap();
+        assert!(!head.lines().any(|line| line.starts_with("Bcc")), "{head}");
+    }
+
+    #[test]
+    fn a_line_end_in_an_address_begins_no_header() {
+        for text in [
+            "a@site.example\r\nBcc: all@site.example",
+            "\"A\r\nBcc: all@site.example\" <a@site.example>",
+            "A\r\n B <a@site.example>",
+        ] {
+            for options in [
+                MailOptions { from: text.to_owned(), ..options() },
+                MailOptions { to: vec![text.to_owned()], ..options() },
+            ] {
+                assert!(options.text("s", "x".to_owned()).is_err(), "{options:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_relay_has_a_host_and_a_port() {
+        assert_eq!(place("smtp://a.example/"), Some(("a.example".to_owned(), 587, false)));
+        assert_eq!(place("smtps://[::1]"), Some(("::1".to_owned(), 465, true)));
+        assert_eq!(place("smtp://[::1]:25"), Some(("::1".to_owned(), 25, false)));
+        assert_eq!((place("smtp://a:b"), place("smtp://:25")), (None, None));
+    }
+}

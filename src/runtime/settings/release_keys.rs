@@ -1,0 +1,47 @@
+//! The public keys whose releases this machine takes: those built in, and those of `update_keys`.
+
+use rust_embed::RustEmbed;
+use self_update::VerifyingKey;
+use zipsign_api::keys::parse_verifying_key;
+
+use ringfort_base::codec;
+
+/// Before a key that stands in the setting itself, in hex.
+const INLINE: &str = "ed25519:";
+
+#[derive(RustEmbed)]
+#[folder = "../../installer/keys"]
+struct BuiltIn;
+
+fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
+    parse_verifying_key(bytes).map(|key| key.to_bytes()).map_err(|error| error.to_string())
+}
+
+fn read(word: &str) -> Result<VerifyingKey, String> {
+    match word.strip_prefix(INLINE) {
+        Some(hex) => codec::from_hex(hex).ok_or_else(|| format!("`{INLINE}` needs 64 hex digits")),
+        None => std::fs::read(word)
+            .map_err(|error| error.to_string())
+            .and_then(|bytes| parse(&bytes))
+            .map_err(|why| format!("{word}: {why}")),
+    }
+}
+
+/// Blocks.
+pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
+    let built_in = BuiltIn::iter().filter(|name| name.ends_with(".pub")).filter_map(|name| BuiltIn::get(&name));
+    let configured = configured
+        .iter()
+        .map(|word| read(word).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read")));
+    built_in.map(|file| parse(&file.data)).chain(configured).flatten().collect()
+}
+
+/// Replaces each file of a list by the key in it. Blocks.
+///
+/// # Errors
+/// A file cannot be read, or holds no key.
+pub fn inline(list: &str) -> Result<String, String> {
+    let words = list.split(',').map(str::trim).filter(|word| !word.is_empty());
+    let keys = words.map(|word| read(word).map(|key| format!("{INLINE}{}", codec::hex(&key))));
+    Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
+}

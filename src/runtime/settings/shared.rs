@@ -1,0 +1,203 @@
+//! Shows and changes the settings of the cluster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Configuration, secrets};
+use crate::caller::Caller;
+use crate::cluster::questions::{ASK_WITHIN, Unanswered};
+use crate::error::NodeError;
+use crate::settings::{mail, release_keys};
+use crate::worker;
+use ringfort_config::Source;
+use ringfort_config::shared::{self, GUARDS};
+use ringfort_net::roots;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::secret::Secret;
+use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD};
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::diagnostics::diagnosis::Question;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SettingView {
+    pub key: &'static str,
+    pub group: &'static str,
+    /// Without secrets; `None` if it is not set, or is a password.
+    pub value: Option<String>,
+    pub is_set: bool,
+    pub is_secret: bool,
+    pub is_for_owner: bool,
+    pub default: &'static str,
+    pub help: &'static str,
+    /// The machines whose own configuration wins.
+    pub locked: Vec<Lock>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lock {
+    pub machine: String,
+    pub value: String,
+    /// `FILE:LINE` or a variable.
+    pub source: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SettingsView {
+    pub settings: Vec<SettingView>,
+    /// Machines whose locks are not known.
+    pub unanswered: Vec<Unanswered>,
+}
+
+/// What a change did besides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Changed {
+    /// The relay or its authority is another one now, so its password must be set again.
+    pub dropped_password: bool,
+}
+
+fn invalid(key: &str, why: impl std::fmt::Display) -> NodeError {
+    Reason::Invalid.because(format!("{key}: {why}")).into()
+}
+
+fn unknown(key: &str) -> NodeError {
+    Reason::NotFound.because(shared::why_not_shared(key)).into()
+}
+
+/// The settings that a backup may hold: no password, and no address with a secret in it.
+pub fn for_backup(state: &State) -> BTreeMap<String, String> {
+    let all = state.sections.settings.iter().map(|(key, value)| (key.clone(), value.reveal().to_owned()));
+    all.filter(|(key, value)| shared::public(key, value).as_ref() == Some(value)).collect()
+}
+
+impl Configuration {
+    /// All settings, and where a machine overrides one.
+    pub async fn view(&self) -> SettingsView {
+        let (answers, unanswered) = self.cluster.ask_all(Question::Locks, ASK_WITHIN, async { self.locks() }).await;
+        let state = self.control.state();
+        let view = |(key, group): (&'static str, shared::Group)| {
+            let (value, (default, help)) = (state.sections.settings.get(key), shared::about(key));
+            SettingView {
+                key,
+                group: group.name,
+                value: value.and_then(|value| shared::public(key, value.reveal())),
+                is_set: value.is_some(),
+                is_secret: key == MAIL_PASSWORD,
+                is_for_owner: group == GUARDS,
+                default,
+                help,
+                locked: answers.iter().filter_map(|locks| locks.get(key).cloned()).collect(),
+            }
+        };
+        SettingsView { settings: shared::keys().map(view).collect(), unanswered }
+    }
+
+    /// # Errors
+    /// There is no such setting.
+    pub async fn view_of(&self, key: &str) -> Result<SettingView, NodeError> {
+        self.view().await.settings.into_iter().find(|setting| setting.key == key).ok_or_else(|| unknown(key))
+    }
+
+    pub fn locks(&self) -> BTreeMap<String, Lock> {
+        let machine = self.machine.lock();
+        let own = machine.in_force.rows().filter(|row| *row.source != Source::Default);
+        let locks = own.filter_map(|row| {
+            let key = if row.key == "mail_password_file" { MAIL_PASSWORD } else { row.key };
+            let (machine, value, source) =
+                (self.cluster.who.name.clone(), shared::short(row.value), row.source.to_string());
+            shared::group(key).map(|_| (key.to_owned(), Lock { machine, value, source }))
+        });
+        locks.collect()
+    }
+
+    /// Changes several settings at once. An empty value removes a setting.
+    ///
+    /// # Errors
+    /// A key or a value is wrong, or the caller is not the owner; then none is changed.
+    pub async fn set(&self, caller: &Caller, values: &[(&str, &str)]) -> Result<Changed, NodeError> {
+        let mut changes = Changes::new();
+        for (key, value) in values {
+            changes.insert((*key).to_owned(), self.checked(caller, key, value).await?);
+        }
+        // The audit names the old values, so this copy must be current.
+        self.control.group.catch_up().await?;
+        let old = self.control.state().sections.settings.clone();
+        let is_owner = caller.may(Need::Owner);
+        if let Some((way, address)) = secrets::revealed(&old, &changes).filter(|_| !is_owner) {
+            return Err(Reason::Conflict
+                .because(format!(
+                    "{way}: it could reveal the secret in `{address}`; nothing was changed; unset `{address}`, set `{way}`, and \
+                     set `{address}` again"
+                ))
+                .into());
+        }
+        let dropped_password = secrets::drops_password(&old, &changes, is_owner);
+        changes.extend(dropped_password.then(|| (MAIL_PASSWORD.to_owned(), None)));
+        let text = |value: Option<&Secret>| value.map_or("", Secret::reveal).to_owned();
+        let differing = changes.iter().filter(|(key, new)| old.get(*key) != new.as_ref());
+        let words: Vec<_> = differing
+            .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))
+            .collect();
+        if !words.is_empty() {
+            let what = format!("changes the settings: {}", words.join("; "));
+            self.control.order_in_words(caller, what, Command::Set(changes)).await?;
+            self.change_machine(|_| {});
+        }
+        Ok(Changed { dropped_password })
+    }
+
+    /// The value as it is stored.
+    async fn checked(&self, caller: &Caller, key: &str, value: &str) -> Result<Option<Secret>, NodeError> {
+        let (key, group) = shared::keys().find(|(known, _)| *known == key).ok_or_else(|| unknown(key))?;
+        if group == GUARDS && !caller.may(Need::Owner) {
+            return Err(NodeError::Forbidden(format!(
+                "`{key}` guards the machines from their admins, so only their owner sets it; nothing was changed; on one of \
+                 the machines, run `sudo ringfort config set {key} VALUE`"
+            )));
+        }
+        // Blanks may be a part of a password. Editors add the rest.
+        let value = if key == MAIL_PASSWORD {
+            value.to_owned()
+        } else {
+            value.trim_start_matches('\u{feff}').trim().replace("\r\n", "\n")
+        };
+        if value.is_empty() {
+            return Ok(None);
+        }
+        let checked = self.machine.lock().in_force.check_shared(key, &value);
+        checked.and_then(|()| mail::check(key, &value)).map_err(|why| invalid(key, why))?;
+        let read = move || match key {
+            // The other machines do not have the owner's files.
+            "update_keys" => release_keys::inline(&value).map_err(|why| invalid(key, why)),
+            _ if shared::is_pem(&value) && key.ends_with("_ca") => {
+                roots::load(Some(&value)).map(|_| value).map_err(|why| invalid(key, why))
+            }
+            _ => Ok(value),
+        };
+        Ok(Some(Secret::new(worker::block("checking a setting", read).await?)))
+    }
+
+    /// Brings back what is not set here. Returns the keys that it leaves as they are.
+    pub async fn restore(&self, caller: &Caller, saved: &BTreeMap<String, String>) -> Result<Vec<String>, NodeError> {
+        let (state, mut values, mut kept) = (self.control.state(), Vec::new(), Vec::new());
+        let reveals = |key: &String, value: &String| {
+            let change = Changes::from([(key.clone(), Some(Secret::new(value.clone())))]);
+            !caller.may(Need::Owner) && secrets::revealed(&state.sections.settings, &change).is_some()
+        };
+        for (key, value) in saved {
+            match state.sections.settings.get(key) {
+                Some(here) if here.reveal() == value => {}
+                // An admin can write any file, so a backup must not be a way around the owner.
+                None if !reveals(key, value) && self.checked(caller, key, value).await.is_ok() => {
+                    values.push((key.as_str(), value.as_str()))
+                }
+                Some(_) | None => kept.push(format!("setting {key}")),
+            }
+        }
+        if !values.is_empty() {
+            self.set(caller, &values).await?;
+        }
+        Ok(kept)
+    }
+}

@@ -1,0 +1,39 @@
+//! The settings for the vendor's support: the key that encrypts bundles, and where they go.
+
+use std::path::Path;
+use std::{fs, io};
+
+use crate::error::NodeError;
+use crate::vendor::Vendor;
+use ringfort_config::vendor_key::VendorKey;
+use ringfort_store::data_dir;
+
+/// A copy of the cluster's `support_key` for the rescue console, which cannot rely on the control state.
+const KEY_FILE: &str = "identity/support_key";
+
+/// What the configuration says of it.
+#[derive(Debug, Clone, Default)]
+pub struct Support {
+    /// Bundles are encrypted to it.
+    pub key: Option<VendorKey>,
+    pub upload: Option<Vendor>,
+    /// Mail addresses, for a site without an upload.
+    pub mail: Vec<String>,
+}
+
+/// Blocks.
+pub(crate) fn keep_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> {
+    let path = data.join(KEY_FILE);
+    if fs::read_to_string(&path).ok().as_deref() == key {
+        return Ok(());
+    }
+    let kept: io::Result<()> =
+        key.map_or_else(|| fs::remove_file(&path), |key| data_dir::write_whole(&path, key.as_bytes()));
+    kept.map_err(|source| NodeError::Io { doing: "noting the vendor's key", source })
+}
+
+/// Blocks.
+#[must_use]
+pub fn kept_key(data: &Path) -> Option<VendorKey> {
+    fs::read_to_string(data.join(KEY_FILE)).ok()?.parse().ok()
+}

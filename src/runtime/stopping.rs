@@ -1,0 +1,23 @@
+//! The signal that tells background work and streams that the node stops.
+
+use tokio::sync::watch;
+
+/// Its clones are the same signal.
+#[derive(Debug, Clone, Default)]
+pub struct Stopping(watch::Sender<bool>);
+
+impl Stopping {
+    pub fn begin(&self) {
+        self.0.send_replace(true);
+    }
+
+    pub fn has_begun(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    /// Returns when the node stops.
+    pub async fn begun(&self) {
+        let mut signal = self.0.subscribe();
+        let _never_closed = signal.wait_for(|has_begun| *has_begun).await;
+    }
+}

@@ -1,0 +1,54 @@
+//! What a subsystem tells the diagnostics. `node/assemble.rs` lists the subsystems once; metrics, alarms and bundles
+//! read that list.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use serde_json::Value;
+
+use crate::telemetry::Gauge;
+use ringfort_proto::diagnostics::alarm::{Finding, Subject};
+
+pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
+
+/// A subsystem leaves out the methods for which it has nothing.
+pub trait Subsystem: Send + Sync {
+    /// Its rows of `/metrics`.
+    fn gauges(&self) -> Vec<Gauge> {
+        Vec::new()
+    }
+
+    /// What is wrong with this machine, which is `me`. The alarm puts the machine's name before each cause. It is called
+    /// every second, so it must not wait.
+    fn own_findings(&self, _me: Subject) -> Vec<Finding> {
+        Vec::new()
+    }
+
+    /// The same for findings whose cause says itself what it is about.
+    fn findings(&self) -> Vec<Finding> {
+        Vec::new()
+    }
+
+    /// Its file in a support bundle. It must hold no data of the customer.
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        None
+    }
+}
+
+/// A JSON document of a bundle. `diagnostics/bundle/fields.txt` must declare its fields.
+pub struct BundlePart<'s> {
+    pub name: &'static str,
+    /// Whether all machines are asked for it, and not only this one.
+    pub asks_all: bool,
+    pub document: BoxFuture<'s, Value>,
+}
+
+impl<'s> BundlePart<'s> {
+    pub fn new(name: &'static str, document: impl Future<Output = Value> + Send + 's) -> Self {
+        Self { name, asks_all: false, document: Box::pin(document) }
+    }
+
+    pub fn of_all_machines(name: &'static str, document: impl Future<Output = Value> + Send + 's) -> Self {
+        Self { asks_all: true, ..Self::new(name, document) }
+    }
+}
