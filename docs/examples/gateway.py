@@ -1,4 +1,4 @@
-"""Counts the messages of each device, with one gateway for a device at a time. See docs/register.md.
+"""Counts the messages of each device, with one gateway for a device at a time. See docs/guides/register.md.
 
 pip install httpx
 echo dev-4711 | RINGFORT_URL=http://127.0.0.1:7480 RINGFORT_TOKEN=rf_... python gateway.py gate-3 http://10.0.0.4:8000

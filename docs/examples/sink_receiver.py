@@ -1,4 +1,4 @@
-"""Keeps a copy of Ringfort buckets in PostgreSQL. See docs/sinks.md.
+"""Keeps a copy of Ringfort buckets in PostgreSQL. See docs/guides/sinks.md.
 
 pip install standardwebhooks cloudevents 'psycopg[binary]'
 SINK_SECRET=whsec_... DATABASE_URL=postgresql:///erp python sink_receiver.py 8000

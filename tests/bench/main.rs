@@ -1,4 +1,4 @@
-//! Makes the figures of `docs/performance.md` and `docs/sizing.md`. Everything runs on this machine, so use an idle one.
+//! Makes the figures of `docs/reference/performance.md` and `docs/operation/sizing.md`. Everything runs on this machine, so use an idle one.
 //!
 //! ```text
 //! [ROUNDS=5] [SECONDS_EACH=3] ringfort-bench BINARY [PART]...

@@ -107,7 +107,7 @@ async fn a_hundred_callers_cause_one_computation_and_get_no_result_of_changed_so
 async fn tickets_limits_and_tokens_hold_on_a_lone_node() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let out = run_manual(include_str!("../../docs/cache.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/guides/cache.md"), &node).await;
     assert!(out.contains("quote 62") && out.ends_with("quote 68\nquote 68\n"), "{out}");
 
     let (owner, reader) = (node.owner(), node.client("reader", &["device:read"]).await);

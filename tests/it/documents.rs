@@ -265,11 +265,15 @@ pub async fn run_manual(page: &str, node: &Node) -> String {
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let out = run_manual(include_str!("../../docs/documents.md"), &Node::start(&dir.path().join("a")).await).await;
+    let out =
+        run_manual(include_str!("../../docs/guides/timed-configuration.md"), &Node::start(&dir.path().join("a")).await)
+            .await;
     for expected in ["+\"cents_per_kwh\":34", "ringfort-next: 2 at 2099-01-04T01:00:00Z", "cancelled", "304"] {
         assert!(out.contains(expected), "{expected} in {out}");
     }
-    let out = run_manual(include_str!("../../docs/routes.md"), &Node::start(&dir.path().join("b")).await).await;
+    let out =
+        run_manual(include_str!("../../docs/guides/device-routing.md"), &Node::start(&dir.path().join("b")).await)
+            .await;
     for expected in
         ["location: https://10.1.0.5/api/stations/EDDF", "New York", "key `KJFK` of bucket stations, by rule 2"]
     {

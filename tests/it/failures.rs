@@ -45,7 +45,7 @@ fn between(text: &str, mark: char) -> Vec<String> {
 }
 
 fn table() -> Vec<Row> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/failures.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operation/failures.md");
     let text = std::fs::read_to_string(file).unwrap();
     let rows = text.lines().filter(|line| line.starts_with("| `"));
     rows.map(|line| {

@@ -339,7 +339,8 @@ async fn a_load_run_acts_as_a_fleet_over_https_within_the_configured_connections
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let out = run_manual(include_str!("../../docs/fleets.md"), &Node::start(&dir.path().join("data")).await).await;
+    let out =
+        run_manual(include_str!("../../docs/guides/fleets.md"), &Node::start(&dir.path().join("data")).await).await;
     for expected in ["meter-7/2026-12-26", "403", "meter-7 is present", "device_blocked"] {
         assert!(out.contains(expected), "{expected} in {out}");
     }

@@ -229,7 +229,7 @@ async fn an_index_outlasts_a_kill_and_damage_and_one_that_cannot_be_built_is_an_
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let out = run_manual(include_str!("../../docs/queries.md"), &Node::start(&dir.path().join("d")).await).await;
+    let out = run_manual(include_str!("../../docs/guides/queries.md"), &Node::start(&dir.path().join("d")).await).await;
     let expected = ["m7/10:30\t22\nm7/10:15\t21\n", "EDDF\nEDDM\n", "LSZH\nEDDM\n", r#""key":"EDDF""#, "ready"];
     assert!(expected.iter().all(|text| out.contains(text)), "{out}");
 }

@@ -246,7 +246,7 @@ async fn everything_works_on_a_lone_node_and_outlasts_a_kill() {
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
-    let out = run_manual(include_str!("../../docs/maps.md"), &Node::start(&dir.path().join("d")).await).await;
+    let out = run_manual(include_str!("../../docs/guides/maps.md"), &Node::start(&dir.path().join("d")).await).await;
     let expected = [
         r#"{"name":"Ann","tags":["vip"],"visits":1}"#,
         r#"{"address":{"city":"Bonn"},"tags":["new"],"visits":6}"#,

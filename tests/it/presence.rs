@@ -276,7 +276,7 @@ async fn a_watcher_hears_of_each_id_once_and_a_renewal_touches_no_disk() {
 async fn a_lone_node_keeps_limits_tokens_and_ids_over_a_restart_but_not_in_backups() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::start(&dir.path().join("d")).await;
-    let out = run_manual(include_str!("../../docs/presence.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/guides/presence.md"), &node).await;
     for expected in ["\"value\":{\"firmware\":\"2.1\"}", "\"count\":1", "site-7/gate", "open", "\n1 online"] {
         assert!(out.contains(expected), "{expected} in {out}");
     }

@@ -364,7 +364,7 @@ fn command(node: &Node, line: &str) -> Ended {
 async fn the_manual_and_its_gateway_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let out = run_manual(include_str!("../../docs/register.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/guides/register.md"), &node).await;
     for expected in
         ["ringfort-holder: http://10.0.0.2:8000", "ringfort-fence: 2", "\"fenced\"", "KEPT", "{\"messages\":7}"]
     {

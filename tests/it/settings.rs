@@ -258,10 +258,10 @@ async fn an_uploaded_certificate_is_shown_at_once_and_after_a_restart() {
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
-    let out = run_manual(include_str!("../../docs/settings.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/operation/settings.md"), &node).await;
     assert!(out.contains("it can write") && out.contains("https://app.example.com"), "{out}");
     let node = Node::start(&dir.path().join("other")).await;
-    let out = run_manual(include_str!("../../docs/problems.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/operation/refusals-and-failing-jobs.md"), &node).await;
     assert!(out.contains("no_such_bucket") && out.contains("raedings") && out.contains("100 % of the time"), "{out}");
 }
 

@@ -256,7 +256,7 @@ async fn the_examples_of_the_manual_run() {
     let path = format!("{}:{}", Path::new(support::BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let (url, token) = (shop.node.url().await, shop.node.token("manual", &["operate", "data"]).await);
     let mut printed = String::new();
-    for block in include_str!("../../docs/sinks.md").split("```").skip(1).step_by(2) {
+    for block in include_str!("../../docs/guides/sinks.md").split("```").skip(1).step_by(2) {
         let (language, script) = block.split_once('\n').unwrap();
         let (program, flag) = match language {
             "sh" => ("sh", "-ec"),

@@ -429,7 +429,7 @@ async fn the_examples_of_the_manual_run() {
     let path = format!("{}:{}", Path::new(support::BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let (url, token) = (site.node.url().await, site.node.token("manual", &["operate", "data"]).await);
     let mut printed = String::new();
-    for block in include_str!("../../docs/sources.md").split("```sh\n").skip(1) {
+    for block in include_str!("../../docs/guides/sources.md").split("```sh\n").skip(1) {
         let script = block.split("```").next().unwrap().replace("/prices.csv", "/private/prices.csv");
         if script.contains("approve") {
             site.nginx.serve("stations.csv", "icao,name\nEDDF,Frankfurt\n");

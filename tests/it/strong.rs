@@ -334,7 +334,7 @@ async fn what_a_strong_bucket_cannot_do_is_refused_with_a_sentence() {
 async fn the_manual_and_the_commands_work() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
-    let out = run_manual(include_str!("../../docs/strong.md"), &node).await;
+    let out = run_manual(include_str!("../../docs/guides/strong.md"), &node).await;
     for expected in ["the name is taken\n", "200\n412\n", "balance: 60\n"] {
         assert!(out.contains(expected), "{expected} in {out}");
     }

@@ -411,7 +411,8 @@ async fn the_worker_of_the_manual_takes_a_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
     define(&node.owner(), "report", json!({ "every": RARELY })).await;
-    let code = include_str!("../../docs/tasks.md").split("```python").nth(1).unwrap().split("```").next().unwrap();
+    let code =
+        include_str!("../../docs/guides/tasks.md").split("```python").nth(1).unwrap().split("```").next().unwrap();
     let mut python = tokio::process::Command::new("python3");
     python
         .args(["-c", code])

@@ -10,7 +10,7 @@ use ringfort_sim::{MAP_MUTANTS, SITE_MUTANTS, sites};
 /// Seeds within which a mutant has to be caught.
 const MUTANT_SEEDS: u64 = 200;
 /// Caught by few of thousands of seeds, as they take a slow disk and a lagging view at the very same moment: looked for by
-/// hand (docs/adr/0017-simulator.md).
+/// hand (docs/internals/adr/0017-simulator.md).
 const RARE: [Mutant; 2] = [Mutant::CountWhatCameTooLate, Mutant::SyncedBeforeItIsDurable];
 
 #[test]

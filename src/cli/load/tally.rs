@@ -195,7 +195,7 @@ impl Tally {
         }
     }
 
-    /// For programs; docs/load.md explains the members.
+    /// For programs; docs/operation/load-testing.md explains the members.
     pub fn json(&self) -> Value {
         json!({
             "elapsed_s": self.elapsed.as_secs_f64(),

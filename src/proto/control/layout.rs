@@ -2,7 +2,7 @@
 //! without lost nodes. `proto::cluster::ring` defines the transitions.
 //!
 //! Each node computes a plan from the state alone while applying the command. So the output of `ring::claim` is part of
-//! the log's meaning, and a new algorithm needs a new command (docs/adr/0020-members.md).
+//! the log's meaning, and a new algorithm needs a new command (docs/internals/adr/0020-members.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
 //! An index finds keys by a field of their JSON values. Each owner derives its rows from the objects that it holds, and
-//! nothing of them is replicated (`docs/adr/0033-indexes.md`).
+//! nothing of them is replicated (`docs/internals/adr/0033-indexes.md`).
 //!
 //! ```text
 //! position = [the value, cut to 256 bytes, each 0 as 0 255] 0 0 [key]

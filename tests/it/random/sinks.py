@@ -1,4 +1,4 @@
-"""Pull sinks. A receiver that follows the rules of docs/sinks.md must end with what the buckets hold."""
+"""Pull sinks. A receiver that follows the rules of docs/guides/sinks.md must end with what the buckets hold."""
 import base64
 import datetime
 import hashlib

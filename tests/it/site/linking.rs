@@ -203,7 +203,7 @@ async fn the_examples_of_the_manual_run() {
         script += &format!("{name}() {{ RINGFORT_URL={url} RINGFORT_TOKEN={token} {} \"$@\"; }}\n", support::BINARY);
     }
     script.extend(
-        include_str!("../../../docs/sites.md").split("```sh\n").skip(1).filter_map(|it| it.split("```").next()),
+        include_str!("../../../docs/guides/sites.md").split("```sh\n").skip(1).filter_map(|it| it.split("```").next()),
     );
     let mut shell = Command::new("timeout");
     shell.args(["60", "bash", "-euo", "pipefail", "-c", &script]).current_dir(dir.path());

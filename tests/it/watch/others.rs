@@ -8,7 +8,7 @@ use crate::cluster::free_ports;
 use crate::documents::run_manual;
 use crate::support::{ended, eventually, spawn_logged};
 
-const MANUAL: &str = include_str!("../../../docs/watch.md");
+const MANUAL: &str = include_str!("../../../docs/guides/watch.md");
 
 pub fn example(language: &str) -> &'static str {
     MANUAL.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap()

@@ -85,7 +85,7 @@ fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
 
 #[test]
 fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
-    // reliability.md 2e: without dots the set explodes.
+    // Without dots the set explodes.
     let mut object = Object::default();
     let mut contexts = [Context::new(), Context::new()];
     for round in 0..100_u64 {
