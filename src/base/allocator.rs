@@ -1,4 +1,4 @@
-//! The allocator of the program, and the way to give its free memory back to the operating system (docs/internals/adr/0009-memory.md).
+//! The allocator of the program, and the way to give its free memory back to the operating system (ADR 9).
 #![expect(unsafe_code, reason = "calls into the allocator that the whole program is linked with")]
 
 use std::alloc::{GlobalAlloc, Layout};

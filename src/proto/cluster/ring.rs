@@ -1,5 +1,5 @@
 //! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
-//! and change owners so that no read misses an acked write (docs/internals/adr/0016-ring-and-transitions.md).
+//! and change owners so that no read misses an acked write (docs/internals/ownership.md).
 
 use crate::log::entry;
 use ringfort_base::checksum;

@@ -3,7 +3,7 @@
 //! fjall's own journal is thrown away at every open: what it would replay is either in tables already or in our
 //! journal behind the proven position, and measured, a flipped bit in it lost records silently. Its tables, which find
 //! every flip, are all that counts. Without a journal fjall restarts its sequence at 0 and would hide its own tables,
-//! so the sequence is raised above the highest one in them (`docs/internals/adr/0005-index-without-fjall-journal.md`; it uses
+//! so the sequence is raised above the highest one in them (ADR 5; it uses
 //! two fields that fjall hides from its documentation, hence the exact version).
 //!
 //! A keyspace's list of tables is believed only when its checksum fits. fjall writes that checksum and never looks at
