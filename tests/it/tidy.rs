@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const LINES_MAX: usize = 620;
 
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 17] = [
+const LAYERS: [(&str, &str); 18] = [
     ("base", ""),
     ("proto", "base"),
     ("store", "base proto"),
@@ -23,7 +23,8 @@ const LAYERS: [(&str, &str); 17] = [
     ("node", "admin base cluster config control diagnostics features kv net proto runtime store"),
     ("http", "admin base diagnostics features node proto runtime"),
     ("api", "admin base cluster diagnostics features http kv node proto runtime"),
-    ("console", "admin base cluster config diagnostics features http kv node proto runtime"),
+    ("manual", ""),
+    ("console", "admin base cluster config diagnostics features http kv manual node proto runtime"),
     ("cli", "admin base cluster config diagnostics features net proto runtime store"),
 ];
 

@@ -1,0 +1,7 @@
+//! Rebuilds the manual when a folder gains a page: rust-embed watches only the files that it has seen.
+
+fn main() {
+    for folder in ["guides", "operation", "reference", "internals"] {
+        println!("cargo:rerun-if-changed=../../docs/{folder}");
+    }
+}

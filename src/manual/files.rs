@@ -1,0 +1,121 @@
+//! The files that the binary carries, their addresses below `/manual/`, and where a link between them leads.
+//!
+//! A *file* is a path in the repository, such as `docs/guides/start.md`. Its *address* is `guides/start`.
+
+use std::borrow::Cow;
+
+use rust_embed::Embed;
+
+use crate::HOME;
+
+#[derive(Embed)]
+#[folder = "../../docs/guides/"]
+#[prefix = "docs/guides/"]
+struct Guides;
+
+#[derive(Embed)]
+#[folder = "../../docs/operation/"]
+#[prefix = "docs/operation/"]
+struct Operation;
+
+#[derive(Embed)]
+#[folder = "../../docs/reference/"]
+#[prefix = "docs/reference/"]
+struct Reference;
+
+#[derive(Embed)]
+#[folder = "../../docs/internals/"]
+#[prefix = "docs/internals/"]
+struct Internals;
+
+/// Pages outside the four folders.
+static OTHER_PAGES: [(&str, &str); 5] = [
+    ("docs/README.md", include_str!("../../docs/README.md")),
+    ("docs/examples/metering/README.md", include_str!("../../docs/examples/metering/README.md")),
+    ("clients/python/README.md", include_str!("../../clients/python/README.md")),
+    ("clients/js/README.md", include_str!("../../clients/js/README.md")),
+    ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
+];
+
+/// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
+/// and what a run leaves there must not get into the binary.
+static EXAMPLES: [(&str, &str); 7] = [
+    ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
+    ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
+    ("examples/metering/biller.py", include_str!("../../docs/examples/metering/biller.py")),
+    ("examples/metering/gateway.py", include_str!("../../docs/examples/metering/gateway.py")),
+    ("examples/metering/meters.py", include_str!("../../docs/examples/metering/meters.py")),
+    ("examples/metering/office.py", include_str!("../../docs/examples/metering/office.py")),
+    ("examples/metering/setup", include_str!("../../docs/examples/metering/setup")),
+];
+
+/// Where a link in a page leads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Target {
+    /// A page or an example: its path from `/manual/` on, with the link's anchor.
+    Served(String),
+    /// Another site.
+    Web(String),
+    /// A file of the repository that the binary does not carry.
+    Unserved(String),
+}
+
+/// Each page's file and Markdown.
+pub fn pages() -> impl Iterator<Item = (Cow<'static, str>, String)> {
+    let others = OTHER_PAGES.iter().map(|(file, _)| Cow::Borrowed(*file));
+    let files = Guides::iter().chain(Operation::iter()).chain(Reference::iter()).chain(Internals::iter()).chain(others);
+    files.filter_map(|file| {
+        let text = String::from_utf8_lossy(&markdown(&file)?).into_owned();
+        Some((file, text))
+    })
+}
+
+fn markdown(file: &str) -> Option<Cow<'static, [u8]>> {
+    if let Some((_, text)) = OTHER_PAGES.iter().find(|(other, _)| *other == file) {
+        return Some(Cow::Borrowed(text.as_bytes()));
+    }
+    // An editor may have left its own files in a folder.
+    file.strip_suffix(".md")?;
+    [Guides::get, Operation::get, Reference::get, Internals::get].iter().find_map(|get| Some(get(file)?.data))
+}
+
+/// The source of the example at an address.
+pub fn example(address: &str) -> Option<&'static str> {
+    EXAMPLES.iter().find(|(known, _)| *known == address).map(|(_, source)| *source)
+}
+
+/// The address of a file. A `README.md` has that of its folder.
+pub fn address(file: &str) -> String {
+    let name = file.strip_prefix("docs/").unwrap_or(file);
+    let name = name.strip_suffix("README.md").or_else(|| name.strip_suffix(".md")).unwrap_or(name);
+    name.trim_end_matches('/').to_ascii_lowercase()
+}
+
+/// Where a link in the file `from` leads.
+pub fn target(from: &str, link: &str) -> Target {
+    if link.starts_with("https://") || link.starts_with("http://") {
+        return Target::Web(link.to_owned());
+    }
+    let (path, anchor) = link.split_at(link.find('#').unwrap_or(link.len()));
+    let file = if path.is_empty() { from.to_owned() } else { resolve(from, path) };
+    let address = address(&file);
+    if markdown(&file).is_some() || example(&address).is_some() {
+        Target::Served(format!("{HOME}{address}{anchor}"))
+    } else {
+        Target::Unserved(file)
+    }
+}
+
+/// The file that a relative path in the file `from` names.
+fn resolve(from: &str, path: &str) -> String {
+    let mut parts: Vec<&str> = from.split('/').collect();
+    parts.pop();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." if !parts.is_empty() => drop(parts.pop()),
+            name => parts.push(name),
+        }
+    }
+    parts.join("/")
+}

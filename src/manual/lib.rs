@@ -1,0 +1,85 @@
+//! The manual as web pages: the Markdown of `docs`, compiled into the binary, with navigation and a search.
+//!
+//! The crate knows neither HTTP nor the node, so the console and the rescue console serve the same pages. Anybody may
+//! ask for them without signing in. The first request therefore renders all pages once, and later requests only put
+//! a frame around one. Until then the manual takes no memory and no time.
+
+use std::sync::LazyLock;
+
+use crate::page::Page;
+
+mod files;
+mod markdown;
+mod page;
+mod search;
+#[cfg(test)]
+mod tests;
+mod view;
+
+/// The path of the index. All other pages are below it.
+pub const HOME: &str = "/manual/";
+
+/// All pages, in the order of their addresses. So the index is the first.
+static PAGES: LazyLock<Vec<Page>> = LazyLock::new(|| {
+    let mut pages: Vec<Page> = files::pages().map(|(file, text)| markdown::render(&file, &text)).collect();
+    pages.sort_by(|one, other| one.address.cmp(&other.address));
+    pages
+});
+
+/// What a visitor asks for, and what the console adds to each page.
+#[derive(Debug, Clone, Copy)]
+pub struct Visit<'v> {
+    /// Such as `/manual/guides/start`.
+    pub path: &'v str,
+    /// What to search for; empty for no search. Only the index searches.
+    pub query: &'v str,
+    /// The raw path and query, to come back to after a change of the theme.
+    pub here: &'v str,
+    /// `auto`, `light` or `dark`.
+    pub theme: &'v str,
+    /// Gives the address of one of the console's static files.
+    pub asset: fn(&str) -> String,
+}
+
+/// What the manual has at a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Content {
+    /// A whole HTML document.
+    Page(String),
+    /// The source of an example, as plain text.
+    Example(&'static str),
+    /// An HTML document which says that there is no such page.
+    NotFound(String),
+}
+
+/// The page, the search results or the example that a visitor asks for.
+///
+/// # Errors
+/// Where a template fails, which is a bug.
+pub fn content(visit: Visit<'_>) -> Result<Content, askama::Error> {
+    let Some(address) = visit.path.strip_prefix(HOME) else {
+        return view::not_found(visit).map(Content::NotFound);
+    };
+    if address.is_empty() && !visit.query.trim().is_empty() {
+        return view::results(visit, &search::find(&PAGES, visit.query)).map(Content::Page);
+    }
+    if let Some(source) = files::example(address) {
+        return Ok(Content::Example(source));
+    }
+    match page_at(address) {
+        Some(page) => view::page(visit, page).map(Content::Page),
+        None => view::not_found(visit).map(Content::NotFound),
+    }
+}
+
+/// The plain text of the section that a link such as `/manual/operation/alarms#disk` leads to, with its heading.
+#[must_use]
+pub fn section_text(link: &str) -> Option<&'static str> {
+    let (address, anchor) = link.strip_prefix(HOME)?.split_once('#')?;
+    let section = page_at(address)?.sections.iter().find(|section| section.anchor == anchor)?;
+    Some(&section.text)
+}
+
+fn page_at(address: &str) -> Option<&'static Page> {
+    PAGES.iter().find(|page| page.address == address)
+}

@@ -1,0 +1,120 @@
+//! Renders one Markdown file as HTML that obeys the console's content security policy.
+//!
+//! The output loads nothing and has no inline style. Raw HTML becomes text, an image becomes its description, and a
+//! link to a file that is not served becomes its words.
+
+use pulldown_cmark::{Alignment, Event, HeadingLevel, Options, Parser, Tag, TagEnd, html};
+
+use crate::files::{self, Target};
+use crate::page::{Link, Page, Section};
+
+/// Renders the Markdown of a file.
+pub fn render(file: &str, markdown: &str) -> Page {
+    let events: Vec<Event<'_>> = Parser::new_ext(markdown, Options::ENABLE_TABLES).collect();
+    let mut page = Page { address: files::address(file), html: String::new(), sections: Vec::new() };
+    for events in events.chunk_by(|_, next| !matches!(next, Event::Start(Tag::Heading { .. }))) {
+        let section = section(file, events, &page.sections);
+        html::push_html(&mut page.html, rewrite(file, &section.anchor, events).into_iter());
+        page.sections.push(section);
+    }
+    page.html.shrink_to_fit();
+    page
+}
+
+fn section(file: &str, events: &[Event<'_>], earlier: &[Section]) -> Section {
+    let level =
+        if let Some(Event::Start(Tag::Heading { level, .. })) = events.first() { *level } else { HeadingLevel::H1 };
+    let heading = plain_text(events.iter().take_while(|event| !matches!(event, Event::End(TagEnd::Heading(_)))));
+    let anchor = anchor(&heading, earlier);
+    let text = plain_text(events.iter());
+    let lowercase = text.to_ascii_lowercase();
+    Section { level, heading, anchor, text, lowercase, links: links(file, events) }
+}
+
+/// The anchor that GitHub gives a heading, so that one link works in the repository and here.
+fn anchor(heading: &str, earlier: &[Section]) -> String {
+    let kept = heading.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+    let plain = kept.collect::<String>().to_lowercase().replace(' ', "-");
+    let mut anchor = plain.clone();
+    let mut repeats = 0;
+    while earlier.iter().any(|section| section.anchor == anchor) {
+        repeats += 1;
+        anchor = format!("{plain}-{repeats}");
+    }
+    anchor
+}
+
+fn links(file: &str, events: &[Event<'_>]) -> Vec<Link> {
+    let mut links = Vec::new();
+    let mut rest = events.iter();
+    while let Some(event) = rest.next() {
+        if let Event::Start(Tag::Link { dest_url, .. }) = event {
+            let text = plain_text(rest.by_ref().take_while(|event| !matches!(event, Event::End(TagEnd::Link))));
+            links.push(Link { text, target: files::target(file, dest_url) });
+        }
+    }
+    links
+}
+
+/// The words of some events, with one blank between them and a dot after each cell of a table.
+fn plain_text<'e>(events: impl Iterator<Item = &'e Event<'e>>) -> String {
+    let mut text = String::new();
+    for event in events {
+        if let Event::Text(words) | Event::Code(words) | Event::Html(words) | Event::InlineHtml(words) = event {
+            text.push_str(words);
+        } else if matches!(event, Event::End(TagEnd::TableCell)) {
+            text.push_str(" · ");
+        } else if !is_inline_markup(event) {
+            text.push(' ');
+        }
+    }
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn is_inline_markup(event: &Event<'_>) -> bool {
+    matches!(
+        event,
+        Event::Start(Tag::Emphasis | Tag::Strong | Tag::Link { .. })
+            | Event::End(TagEnd::Emphasis | TagEnd::Strong | TagEnd::Link)
+    )
+}
+
+/// The events of one section, with our own HTML in place of the library's where that differs.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the library renders all other events")]
+fn rewrite<'e>(file: &str, anchor: &str, events: &[Event<'e>]) -> Vec<Event<'e>> {
+    let raw = |html: String| Event::InlineHtml(html.into());
+    let mut rewritten = Vec::with_capacity(events.len());
+    let mut link_end = "";
+    for event in events {
+        match event {
+            Event::Text(text) | Event::Html(text) | Event::InlineHtml(text) => rewritten.push(raw(escape(text))),
+            Event::Code(code) => rewritten.push(raw(format!("<code>{}</code>", escape(code)))),
+            Event::Start(Tag::Heading { level, .. }) => rewritten.push(raw(format!("<{level} id=\"{anchor}\">"))),
+            Event::Start(Tag::Link { dest_url, .. }) => match files::target(file, dest_url) {
+                Target::Served(to) | Target::Web(to) => {
+                    rewritten.push(raw(format!("<a href=\"{}\">", escape(&to))));
+                    link_end = "</a>";
+                }
+                Target::Unserved(_) => link_end = "",
+            },
+            Event::End(TagEnd::Link) => rewritten.push(raw(link_end.to_owned())),
+            Event::Start(Tag::Image { .. }) | Event::End(TagEnd::Image) => {}
+            // What scrolls sideways needs the focus, or a keyboard cannot scroll it.
+            Event::Start(Tag::CodeBlock(_)) => rewritten.push(raw("<pre tabindex=\"0\"><code>".to_owned())),
+            Event::Start(Tag::Table(columns)) => {
+                rewritten.push(raw("<div class=\"scroll\" tabindex=\"0\">".to_owned()));
+                // The library aligns columns with inline styles.
+                rewritten.push(Event::Start(Tag::Table(vec![Alignment::None; columns.len()])));
+            }
+            Event::End(TagEnd::Table) => rewritten.extend([event.clone(), raw("</div>".to_owned())]),
+            other => rewritten.push(other.clone()),
+        }
+    }
+    rewritten
+}
+
+/// Unlike the library, this escapes quotes in text too. Behind a proxy the console takes each `="/` for the start of
+/// an address and rewrites it, which would change the examples.
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+}

@@ -1,0 +1,45 @@
+//! A rendered page: its HTML for reading, and its sections for the navigation and the search.
+
+use pulldown_cmark::HeadingLevel;
+
+use crate::files::Target;
+
+#[derive(Debug)]
+pub struct Page {
+    /// Below `/manual/`; empty for the index.
+    pub address: String,
+    /// Without the frame.
+    pub html: String,
+    pub sections: Vec<Section>,
+}
+
+/// A heading, and what follows it up to the next heading.
+#[derive(Debug)]
+pub struct Section {
+    pub level: HeadingLevel,
+    pub heading: String,
+    pub anchor: String,
+    /// The heading and the content, without markup.
+    pub text: String,
+    /// `text` with ASCII letters in lower case. Both have the same byte offsets.
+    pub lowercase: String,
+    pub links: Vec<Link>,
+}
+
+#[derive(Debug)]
+pub struct Link {
+    pub text: String,
+    pub target: Target,
+}
+
+impl Page {
+    /// Its first heading.
+    pub fn title(&self) -> &str {
+        self.sections.first().map_or("", |section| &section.heading)
+    }
+
+    /// Its sections of the second level, which make up its table of contents.
+    pub fn chapters(&self) -> impl Iterator<Item = &Section> {
+        self.sections.iter().filter(|section| section.level == HeadingLevel::H2)
+    }
+}

@@ -1,0 +1,96 @@
+//! Puts the frame around a page or the search results. The navigation repeats the chapters and links of the index.
+
+use askama::Template;
+
+use crate::files::Target;
+use crate::page::{Link, Page, Section};
+use crate::search::Results;
+use crate::{HOME, Visit};
+
+/// The value and the label of each button of the console's theme form.
+const THEMES: [(&str, &str); 3] = [("auto", "Auto"), ("light", "Light"), ("dark", "Dark")];
+
+/// What `templates/manual/frame.html` needs.
+struct Frame<'f> {
+    visit: Visit<'f>,
+    title: &'f str,
+    /// What the search field shows.
+    query: &'f str,
+    groups: Vec<Group>,
+}
+
+/// A chapter of the index.
+struct Group {
+    heading: &'static str,
+    entries: Vec<Entry>,
+}
+
+struct Entry {
+    name: &'static str,
+    path: &'static str,
+    is_current: bool,
+}
+
+#[derive(Template)]
+#[template(path = "manual/page.html")]
+struct PageView<'v> {
+    frame: Frame<'v>,
+    html: &'v str,
+    chapters: Vec<&'v Section>,
+}
+
+#[derive(Template)]
+#[template(path = "manual/results.html")]
+struct ResultsView<'v> {
+    frame: Frame<'v>,
+    results: &'v Results<'v>,
+}
+
+#[derive(Template)]
+#[template(path = "manual/not_found.html")]
+struct NotFoundView<'v> {
+    frame: Frame<'v>,
+}
+
+pub fn page(visit: Visit<'_>, page: &Page) -> askama::Result<String> {
+    PageView { frame: Frame::new(visit, page.title()), html: &page.html, chapters: page.chapters().collect() }.render()
+}
+
+pub fn results(visit: Visit<'_>, results: &Results<'_>) -> askama::Result<String> {
+    ResultsView { frame: Frame { query: &results.query, ..Frame::new(visit, "Search") }, results }.render()
+}
+
+pub fn not_found(visit: Visit<'_>) -> askama::Result<String> {
+    NotFoundView { frame: Frame::new(visit, "No such page") }.render()
+}
+
+impl<'f> Frame<'f> {
+    fn new(visit: Visit<'f>, title: &'f str) -> Self {
+        let chapters = crate::page_at("").into_iter().flat_map(Page::chapters);
+        Self { visit, title, query: "", groups: chapters.map(|chapter| Group::new(chapter, visit.path)).collect() }
+    }
+
+    fn asset(&self, name: &str) -> String {
+        (self.visit.asset)(name)
+    }
+}
+
+impl Group {
+    fn new(chapter: &'static Section, current: &str) -> Self {
+        let entries = chapter.links.iter().filter_map(|link| Entry::new(link, current));
+        Self { heading: &chapter.heading, entries: entries.collect() }
+    }
+
+    fn is_open(&self) -> bool {
+        self.entries.iter().any(|entry| entry.is_current)
+    }
+}
+
+impl Entry {
+    /// Only a link to a whole page is an entry. It is also the current one on the pages below it.
+    fn new(link: &'static Link, current: &str) -> Option<Self> {
+        let Target::Served(path) = &link.target else { return None };
+        let is_current = current.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        (!path.contains('#') && path != HOME).then_some(Self { name: &link.text, path, is_current })
+    }
+}
