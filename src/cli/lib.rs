@@ -185,7 +185,7 @@ impl Arguments {
         };
         let groups: String = GROUPS.into_iter().map(group).collect();
         let template = format!(
-            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\n\n{groups}Options:\n{{options}}\n"
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}Options:\n{{options}}\n"
         );
         command.help_template(template)
     }

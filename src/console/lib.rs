@@ -30,6 +30,7 @@ pub mod inside;
 pub mod live;
 pub mod login;
 pub mod logs;
+pub mod manual;
 pub mod members;
 mod monitoring;
 pub mod overview;
@@ -288,6 +289,9 @@ static ROUTES: &[Route] = &[
         post(password::change)
     }),
     Route::new("POST", running::RELOAD, Need::Admin, "Read the configuration again", || post(running::reload)),
+    Route::new("GET", manual::WITHOUT_SLASH, Need::Nothing, "Leads to the manual", || get(manual::add_slash)),
+    Route::new("GET", manual::HOME, Need::Nothing, "The manual's index and search", || get(manual::show)),
+    Route::new("GET", manual::PAGE, Need::Nothing, "A page of the manual", || get(manual::show)),
     Route::new("POST", "/theme", Need::Nothing, "Keep the choice of a theme", || post(theme::choose)),
 ];
 

@@ -13,6 +13,7 @@ use crate::page::{Refused, Theme, Visit};
 use crate::{asset, crashes, logs, page, show, support};
 use ringfort_diagnostics::doctor::Verdict;
 use ringfort_diagnostics::rescue::Rescue;
+use crate::{asset, crashes, logs, manual, page, show, support};
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};
@@ -60,6 +61,9 @@ static ROUTES: &[Route<Rescue>] = &[
     Route::new("GET", "/sign-in", Need::Nothing, "The way in", || get(login::ask)),
     Route::new("POST", "/sign-in", Need::Nothing, "Sign in with name and password", || post(login::sign_in)),
     Route::new("POST", "/sign-out", Need::SignedIn, "Sign out", || post(login::sign_out)),
+    Route::new("GET", manual::WITHOUT_SLASH, Need::Nothing, "Leads to the manual", || get(manual::add_slash)),
+    Route::new("GET", manual::HOME, Need::Nothing, "The manual's index and search", || get(manual::show)),
+    Route::new("GET", manual::PAGE, Need::Nothing, "A page of the manual", || get(manual::show)),
     Route::new("POST", "/theme", Need::Nothing, "Keep the choice of a theme", || post(login::choose_theme)),
 ];
 

@@ -151,6 +151,7 @@ async fn every_page_is_locked_down_and_light() {
                 ("/claim", "/sign-in"),
                 ("/shared", "/convergence"),
                 ("/lab", "/ring#what-if"),
+                ("/manual", "/manual/"),
                 ("/settings", "/settings/configuration"),
             ];
             assert!(leads.contains(&(path, reply.header("location").unwrap())), "{path}: {reply:?}");
@@ -173,7 +174,7 @@ async fn every_page_is_locked_down_and_light() {
         assert!(reply.header("permissions-policy").is_some());
         let html = reply.text();
         assert_nothing_inline(path, html);
-        let is_signed_out = path == "/sign-in" || path == "/nothing/is/here"; // the gate knows nobody there
+        let is_signed_out = ["/sign-in", "/manual/", "/nothing/is/here"].contains(&path); // the gate knows nobody there
         assert!(is_signed_out || html.contains("Cannot lose a machine now"), "{path}");
         let mut bytes = html.len();
         for address in loaded(html) {
@@ -182,7 +183,9 @@ async fn every_page_is_locked_down_and_light() {
             assert_eq!(asset.status, 200, "{address}");
             bytes += asset.body.len();
         }
-        assert!(bytes > 60_000 && bytes <= PAGE_BYTES_MAX, "{path} weighs {bytes} bytes");
+        // The manual loads no script.
+        let bytes_min = if path == "/manual/" { 30_000 } else { 60_000 };
+        assert!(bytes > bytes_min && bytes <= PAGE_BYTES_MAX, "{path} weighs {bytes} bytes");
     }
 }
 

@@ -61,6 +61,7 @@ mod lists;
 mod load;
 mod logs;
 mod machines;
+mod manual;
 mod maps;
 mod million;
 mod monitoring;

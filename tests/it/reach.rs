@@ -140,7 +140,8 @@ fn row(rows: &[&'static Route], method: &str, path: &str) -> &'static Route {
     let fits = |route: &&&Route| {
         let (pattern, given): (Vec<_>, Vec<_>) = (route.path.split('/').collect(), path.split('/').collect());
         let one = |(pattern, given): (&&str, &&str)| pattern.starts_with('{') || pattern == given;
-        route.method == method && pattern.len() == given.len() && pattern.iter().zip(&given).all(one)
+        let takes_rest = route.path.contains("{*") && pattern.len() < given.len();
+        route.method == method && (takes_rest || pattern.len() == given.len()) && pattern.iter().zip(&given).all(one)
     };
     // The one with the fewest names that fit anything.
     let found = rows.iter().filter(fits).min_by_key(|route| route.path.matches('{').count());

@@ -8,7 +8,7 @@ use crate::browser::inspect::Inspector;
 use crate::tasks::ask;
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 12] = [
+const NO_PAGES: [(&str, &str); 13] = [
     ("/settings", "leads elsewhere"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
@@ -21,6 +21,7 @@ const NO_PAGES: [(&str, &str); 12] = [
     ("/logs/{file}", "lines as a file"),
     ("/shared", "leads elsewhere"),
     ("/lab", "leads elsewhere"),
+    ("/manual", "leads elsewhere"),
 ];
 
 /// Pages that are there: a name for the pictures, and where.
@@ -115,17 +116,25 @@ const PAGES: &[(&str, &str)] = &[
 ];
 
 /// Pages for who is not signed in.
-const OUTSIDE: &[(&str, &str)] = &[("sign-in", "/sign-in"), ("sign-in-next", "/sign-in?next=/data")];
+const OUTSIDE: &[(&str, &str)] = &[
+    ("sign-in", "/sign-in"),
+    ("sign-in-next", "/sign-in?next=/data"),
+    ("manual", "/manual/"),
+    ("manual-search", "/manual/?q=disk+full"),
+    ("manual-page", "/manual/operation/cluster"),
+];
 
 /// Pages that are refusals.
 const REFUSALS: &[(&str, &str, u16)] =
     &[("no-such-page", "/no-such-page", 404), ("no-such-bucket", "/data/no-such-bucket", 404)];
 
-/// Whether a path is one that a row serves, `{name}` being one segment.
+/// Whether a path is one that a row serves, `{name}` being one segment and `{*name}` the rest.
 fn serves(row: &str, path: &str) -> bool {
     let path = path.split('?').next().unwrap();
     let (row, path): (Vec<&str>, Vec<&str>) = (row.split('/').collect(), path.split('/').collect());
-    row.len() == path.len() && row.iter().zip(&path).all(|(row, path)| row.starts_with('{') || row == path)
+    let takes_rest = row.last().is_some_and(|last| last.starts_with("{*")) && row.len() < path.len();
+    (takes_rest || row.len() == path.len())
+        && row.iter().zip(&path).all(|(row, path)| row.starts_with('{') || row == path)
 }
 
 #[test]

@@ -39,9 +39,10 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
         ("rescue-logs-none-found", "/logs?text=nothing-says-so"),
         ("rescue-logs-wrong", "/logs?since=yesterday"),
         ("rescue-disk", "/disk"),
+        ("rescue-manual", "/manual/operation/alarms"),
     ];
     let rows = rescue::route_set().rows.iter().filter(|row| row.method == "GET" && !NO_PAGES.contains(&row.path));
-    for row in rows.map(|row| row.path.replace("{id}", "")) {
+    for row in rows.map(|row| row.path.replace("{id}", "").replace("{*page}", "")) {
         let looked_at = pages.iter().any(|(_, path)| path.starts_with(&*row)) || row == "/sign-in";
         assert!(looked_at, "{row} is a page that nobody looks at");
     }

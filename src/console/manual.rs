@@ -1,0 +1,46 @@
+//! `/manual/`: serves the pages of `ringfort-manual` to anybody. The handlers take no state, so the rescue console has
+//! the same ones, and a page tells a stranger nothing about the cluster.
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{Html, IntoResponse, Response};
+
+use crate::page::{Answer, Theme};
+use crate::{asset, page};
+use ringfort_http::problem::Problem;
+use ringfort_http::query;
+use ringfort_manual::{Content, Visit};
+
+/// What people type.
+pub const WITHOUT_SLASH: &str = "/manual";
+/// The index, and with `?q=` the search.
+pub const HOME: &str = ringfort_manual::HOME;
+/// Any other page, or an example.
+pub const PAGE: &str = "/manual/{*page}";
+
+/// `GET /manual`.
+pub async fn add_slash() -> Response {
+    std::future::ready(page::see_other(HOME)).await
+}
+
+/// `GET /manual/?q=` and `GET /manual/{page}`.
+pub async fn show(request: Request) -> Answer {
+    let answer = answer(request.uri(), request.headers());
+    std::future::ready(answer).await
+}
+
+fn answer(uri: &Uri, headers: &HeaderMap) -> Answer {
+    let query = query::bytes_of(uri, "q")?.unwrap_or_default();
+    let query = String::from_utf8_lossy(&query);
+    let here = uri.path_and_query().map_or(HOME, |here| here.as_str());
+    let visit = Visit { path: uri.path(), query: &query, here, theme: Theme::of(headers).name(), asset: asset::url };
+    let content = ringfort_manual::content(visit).map_err(|error| {
+        let detail = format!("this page of the manual could not be rendered: {error}");
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
+    })?;
+    Ok(match content {
+        Content::Page(html) => Html(html).into_response(),
+        Content::Example(source) => source.into_response(),
+        Content::NotFound(html) => (StatusCode::NOT_FOUND, Html(html)).into_response(),
+    })
+}
