@@ -10,6 +10,8 @@ use ringfort_diagnostics::alarms::ReportedAlarm;
 use ringfort_proto::diagnostics::alarm::Alarm;
 use ringfort_proto::diagnostics::alarm::code::{Code, Severity};
 
+mod help;
+
 /// What machines are called.
 pub type Names = BTreeMap<NodeId, String>;
 
@@ -31,6 +33,8 @@ pub struct AlarmView {
     pub details: Vec<Prose>,
     /// What it does to those who use the cluster.
     pub harm: Harm,
+    /// Its section of the manual; none for a code that only a newer release knows.
+    pub help: Option<&'static str>,
 }
 
 /// What an alarm does to devices, the worst first.
@@ -148,6 +152,7 @@ fn view(group: &[Part], names: &Names) -> Option<AlarmView> {
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
         harm,
+        help: root.code.map(help::link),
     })
 }
 

@@ -1,0 +1,57 @@
+//! The section of the manual that explains each alarm.
+
+use ringfort_proto::diagnostics::alarm::code::Code;
+
+/// The page and the anchor for an alarm.
+pub fn link(code: Code) -> &'static str {
+    match code {
+        Code::MemberDown | Code::MemberVanished | Code::Removed | Code::Twin => "/manual/operation/alarms#machines",
+        Code::Recovering => "/manual/operation/cluster#a-machine-that-is-recovering",
+        Code::CrashLoop => "/manual/operation/cluster#when-a-machine-fails-at-every-start",
+        Code::NoQuorum
+        | Code::NoControl
+        | Code::QuorumAtRisk
+        | Code::VoterLost
+        | Code::TransferStuck
+        | Code::HandoffPaused => "/manual/operation/alarms#quorums-and-copies",
+        Code::DiskFull
+        | Code::DiskForecast
+        | Code::SlowDisk
+        | Code::FilesGone
+        | Code::CorruptRecord
+        | Code::IndexFailed
+        | Code::IndexSlow
+        | Code::IndexBehind => "/manual/operation/alarms#disk",
+        Code::FilesUsedUp | Code::ThreadsUsedUp | Code::MemoryShort | Code::Starved | Code::LogDropped => {
+            "/manual/operation/alarms#resources"
+        }
+        Code::LinkBroken | Code::LinkFlaps | Code::LinkSlow | Code::MemberFlaps => "/manual/operation/alarms#network",
+        Code::ClockSkew | Code::ConfigRefused | Code::CertificateEnds | Code::ProgramReplaced | Code::UpdateFailed => {
+            "/manual/operation/alarms#clock-configuration-and-updates"
+        }
+        Code::AccessRefused | Code::RequestsRefused => "/manual/operation/refusals-and-failing-jobs#refused-requests",
+        Code::TaskFailing | Code::MailFailing | Code::SnmpFailing => {
+            "/manual/operation/refusals-and-failing-jobs#jobs-that-fail"
+        }
+        Code::BackupFailed | Code::RestoreUnfinished | Code::SourceFailed | Code::SavesFenced | Code::IndexFailing => {
+            "/manual/operation/alarms#backups-and-data"
+        }
+        Code::SinkBehind | Code::SinkParked | Code::LogFull | Code::SiteFailing | Code::SiteClockSkew => {
+            "/manual/operation/alarms#sinks-and-the-second-site"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::link;
+    use ringfort_proto::diagnostics::alarm::code::CODES;
+
+    #[test]
+    fn each_alarm_links_to_a_section_that_names_it() {
+        for code in CODES {
+            let text = ringfort_manual::section_text(link(code));
+            assert!(text.is_some_and(|text| text.contains(code.name())), "{code}: {}", link(code));
+        }
+    }
+}
