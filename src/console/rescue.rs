@@ -10,10 +10,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
 use crate::page::{Refused, Theme, Visit};
-use crate::{asset, crashes, logs, page, show, support};
+use crate::{asset, crashes, logs, manual, page, show, support};
 use ringfort_diagnostics::doctor::Verdict;
 use ringfort_diagnostics::rescue::Rescue;
-use crate::{asset, crashes, logs, manual, page, show, support};
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};

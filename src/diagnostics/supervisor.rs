@@ -146,7 +146,7 @@ impl Supervisor<'_> {
     fn start(&self, deck: Option<String>) -> io::Result<Child> {
         let mut command = Command::new(program::own()?);
         command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
-        // A node that rests should be small (docs/adr/0009-memory.md).
+        // A node that rests should be small (docs/internals/adr/0009-memory.md).
         command.env("MIMALLOC_ARENA_EAGER_COMMIT", "0").env("MIMALLOC_PURGE_DELAY", "1000");
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(deck) = deck {
