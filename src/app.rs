@@ -11,7 +11,7 @@ use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
 
-use ringfort_admin::update::keeper;
+use ringfort_admin::update::machine;
 use ringfort_api::routes;
 use ringfort_base::allocator;
 use ringfort_base::exit::Exit;
@@ -130,7 +130,7 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
     let logs = Logs::new();
     logs.listen(config.log());
     // Before anything that only a node does: this process inherits the environment of one.
-    if std::env::var_os(keeper::REHEARSAL).is_some() {
+    if std::env::var_os(machine::REHEARSAL).is_some() {
         return rehearsal::process(&config);
     }
     let launcher = started_by(launch::LAUNCHED_BY);

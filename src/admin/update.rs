@@ -1,4 +1,4 @@
-//! The update service accepts release files and the orders of operators. [`keeper`] does this machine's part of a
+//! The update service accepts release files and the orders of operators. [`machine`] does this machine's part of a
 //! rollout. `proto::control::update` holds the state that the cluster agreed on.
 
 use std::fs::File;
@@ -35,7 +35,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::{data_dir, slots};
 
 mod archive;
-pub mod keeper;
+pub mod machine;
 pub mod view;
 
 const RECEIVING: &str = "receiving a release";

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
-use ringfort_admin::update::keeper::INSTALLED;
+use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
 use ringfort_base::release;
 use ringfort_base::time;

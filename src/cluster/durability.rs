@@ -198,10 +198,10 @@ impl Durability {
     pub async fn run(self: Arc<Self>) {
         let mut woken = self.woken.subscribe();
         let mut noted = time::mono();
-        let mut keeper =
-            Keeper { durability: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
+        let mut checker =
+            Checker { durability: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
         loop {
-            let step = keeper.look().await;
+            let step = checker.look().await;
             if let Err(error) = &step {
                 tracing::warn!(%error, "how this node stands could not be noted; it is tried again");
             }
@@ -209,7 +209,7 @@ impl Durability {
                 noted = time::mono();
                 self.note_memory().await;
             }
-            let pause = if keeper.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
+            let pause = if checker.is_at_rest() { MEMORY_EVERY } else { DURABILITY_TICK };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 _sender_lives = woken.changed() => {}
@@ -248,7 +248,7 @@ fn missing(gap: Gap, from: NodeId, reach: Reach) -> Doubt {
     doubt
 }
 
-struct Keeper {
+struct Checker {
     durability: Arc<Durability>,
     /// The view counts as fresh where there was contact since.
     contact_since: Instant,
@@ -256,7 +256,7 @@ struct Keeper {
     floor_asked: Option<Instant>,
 }
 
-impl Keeper {
+impl Checker {
     fn is_at_rest(&self) -> bool {
         let doubts = self.durability.doubts.lock();
         doubts.data.is_none()

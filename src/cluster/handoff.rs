@@ -88,7 +88,7 @@ impl Pace {
 }
 
 /// What the task remembers from one look to the next.
-struct Keeper {
+struct Mover {
     pulls: BTreeMap<PartitionId, Pulling>,
     /// Partitions that this node was seen to hold: of another list of theirs it needs what differs, even where the others made
     /// that the present one before it said a word.
@@ -182,9 +182,9 @@ impl Handoff {
 
     /// Looks after this node's part in the ring until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut keeper) = (self.control.moved(), Keeper::new());
+        let (mut moved, mut mover) = (self.control.moved(), Mover::new());
         loop {
-            keeper.look(&self).await;
+            mover.look(&self).await;
             if self.store.is_burnt()
                 && let Err(error) = self.store.renew().await
             {
@@ -199,7 +199,7 @@ impl Handoff {
     }
 }
 
-impl Keeper {
+impl Mover {
     fn new() -> Self {
         Self {
             pulls: BTreeMap::new(),

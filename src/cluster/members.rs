@@ -151,7 +151,7 @@ impl Membership {
             start,
             seed: ringfort_runtime::cluster::view::draw(),
         };
-        let keeper = Keeper {
+        let gossiper = Gossiper {
             detector: Detector::new(setup, now_ms()),
             news: News::default(),
             membership: self,
@@ -161,7 +161,7 @@ impl Membership {
             chores: None,
             stopping: false,
         };
-        keeper.run(gossip).await;
+        gossiper.run(gossip).await;
     }
 
     /// How a node came to be as it is seen, latest first, as far as this node saw it.
@@ -332,7 +332,7 @@ fn serving_in_words(serving: Serving) -> &'static str {
     }
 }
 
-struct Keeper {
+struct Gossiper {
     membership: Arc<Membership>,
     peers: Peers,
     detector: Detector,
@@ -345,7 +345,7 @@ struct Keeper {
     stopping: bool,
 }
 
-impl Keeper {
+impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
         let (mut moved, mut changes) = (self.membership.control.moved(), self.peers.changes());
         let mut tick = tokio::time::interval(MEMBERS_TICK);

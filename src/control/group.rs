@@ -1,6 +1,6 @@
 //! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter from its first start,
 //! so nothing is converted when others join. This file opens the group and reports its status. [`propose`] submits
-//! commands, [`keeper`] runs elections and periodic work, and [`membership`] changes the voters.
+//! commands, [`ticker`] runs elections and periodic work, and [`membership`] changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,9 +32,9 @@ use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::journal::{JournalError, Report, recovery};
 
 mod handle;
-mod keeper;
 mod membership;
 mod propose;
+mod ticker;
 mod vote_guard;
 
 #[cfg(test)]
@@ -224,7 +224,7 @@ impl Group {
             closing: AtomicBool::new(false),
         });
         // Without it this node would never stand for election again.
-        run(tasks::vital("campaigns", keeper::keep(Arc::downgrade(&inner)), end));
+        run(tasks::vital("campaigns", ticker::keep(Arc::downgrade(&inner)), end));
         inner.settle().await?;
         Ok((Self(inner), report))
     }

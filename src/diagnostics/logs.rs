@@ -322,7 +322,7 @@ impl Logs {
         }
         let logs = self.clone();
         let next = last.map_or(1, |last| last.key.n + 1);
-        let work = move || Keeper { logs, writer, node, next, heard: 0, synced: time::mono(), dirty: false }.run();
+        let work = move || Appender { logs, writer, node, next, heard: 0, synced: time::mono(), dirty: false }.run();
         let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
         let book = Book { dir: dir.to_owned(), writer: Mutex::new(Some(thread)) };
         let _already_kept = self.0.book.set(book);
@@ -500,7 +500,7 @@ fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
 }
 
 /// The one who appends to the book.
-struct Keeper {
+struct Appender {
     logs: Logs,
     writer: Writer,
     node: NodeId,
@@ -511,7 +511,7 @@ struct Keeper {
     dirty: bool,
 }
 
-impl Keeper {
+impl Appender {
     fn run(mut self) {
         loop {
             let (batch, dropped, closing) = self.wait();

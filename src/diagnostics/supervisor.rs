@@ -19,7 +19,7 @@ use tokio::signal::unix::SignalKind;
 use crate::crashes::{classify, courier, refused_start};
 use crate::logs::Logs;
 use crate::rescue::look::DataLocation;
-use ringfort_admin::update::keeper::INSTALLED;
+use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{COURIER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};

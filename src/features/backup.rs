@@ -41,8 +41,8 @@ mod claim;
 mod files;
 pub mod format;
 mod health;
-pub mod keeper;
 pub mod restore;
+pub mod scheduler;
 pub mod view;
 
 const DOING: &str = "writing a backup";

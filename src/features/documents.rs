@@ -28,8 +28,8 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_store::documents::Served;
 
 pub mod backup;
+mod changeover;
 pub mod content;
-mod keeper;
 pub mod routing;
 pub mod view;
 

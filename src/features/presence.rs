@@ -1,5 +1,5 @@
 //! The presence service takes arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
-//! [`keeper`] does the background work, and [`view`] answers questions.
+//! [`sweeper`] does the background work, and [`view`] answers questions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use ringfort_proto::presence::table::Table;
 use ringfort_proto::presence::{self, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
 use ringfort_runtime::subsystem::Subsystem;
 
-mod keeper;
 mod room;
+mod sweeper;
 pub mod view;
 
 /// Locks that the ids of a bucket share.
@@ -133,7 +133,7 @@ impl Presence {
         });
         buckets.insert(bucket, Arc::clone(&tracked));
         let (this, kept) = (Arc::clone(self), Arc::clone(&tracked));
-        worker::keep("presence keeper", move || Arc::clone(&this).keep(Arc::clone(&kept)));
+        worker::keep("presence sweeper", move || Arc::clone(&this).keep(Arc::clone(&kept)));
         Some(tracked)
     }
 

@@ -1,17 +1,17 @@
 //! Sinks carry every change of their buckets to other systems. [`ringfort_proto::log`] explains the protocol, and
-//! `kv/entries.rs` makes the entries. `keeper` saves progress and frees space; `push` and `pull` deliver; `copy` logs what a
+//! `kv/entries.rs` makes the entries. `tracker` saves progress and frees space; `push` and `pull` deliver; `copy` logs what a
 //! bucket held before; `balance` and `orders` read and change the progress of all partitions.
 
 mod balance;
 mod copy;
 mod event;
 mod health;
-mod keeper;
 mod orders;
 mod pull;
 mod push;
 mod records;
 pub mod saved;
+mod tracker;
 mod verdict;
 pub mod view;
 

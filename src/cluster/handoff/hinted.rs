@@ -62,7 +62,7 @@ pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
             Left::Whole(partition) => hints.miss_all(to, partition),
         }
     }
-    let _noted_by_the_keeper = hints.settle(to);
+    let _marked_later = hints.settle(to);
     if waits && told != Delivery::Silent {
         tokio::time::sleep(AGAIN).await;
     }

@@ -8,13 +8,13 @@ use ringfort_base::time;
 use ringfort_runtime::error::NodeError;
 
 /// The runner's end. Dropping it ends the try.
-pub(crate) struct LeaseKeeper(watch::Sender<u64>);
+pub(crate) struct LeaseRenewer(watch::Sender<u64>);
 
 /// The moment at which the lease lapses, by a clock that also runs while the machine sleeps.
 #[derive(Clone)]
 pub struct LeaseWatch(watch::Receiver<u64>);
 
-impl LeaseKeeper {
+impl LeaseRenewer {
     pub fn new(good_for_ms: u64) -> Self {
         Self(watch::Sender::new(time::since_boot_ms() + good_for_ms))
     }
@@ -49,14 +49,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_thread_waits_for_a_lapsed_lease_and_stops_when_the_try_is_over() {
-        let keeper = LeaseKeeper::new(0);
+        let renewer = LeaseRenewer::new(0);
         let check = |mut watch: LeaseWatch| tokio::task::spawn_blocking(move || watch.check_blocking().is_ok());
-        let mut waiting = check(keeper.watch());
+        let mut waiting = check(renewer.watch());
         assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
-        keeper.renew(60_000);
+        renewer.renew(60_000);
         assert!(waiting.await.unwrap());
-        let watch = keeper.watch();
-        drop(keeper);
+        let watch = renewer.watch();
+        drop(renewer);
         assert!(!check(watch).await.unwrap());
     }
 }

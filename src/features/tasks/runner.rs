@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::tasks::TaskService;
-use crate::tasks::lease::{LeaseKeeper, LeaseWatch};
+use crate::tasks::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
 use ringfort_base::time;
 use ringfort_net::roots;
@@ -95,12 +95,12 @@ impl TaskService {
                 continue;
             };
             holder = self.holder(None);
-            let keeper = LeaseKeeper::new(lease.good_for_ms);
-            let watch = keeper.watch();
+            let renewer = LeaseRenewer::new(lease.good_for_ms);
+            let watch = renewer.watch();
             let outcome = tokio::select! {
                 biased;
                 outcome = Box::pin(self.run_try(&name, lease, watch)) => outcome,
-                () = self.keep_lease(&name, lease.fence, keeper) => None,
+                () = self.keep_lease(&name, lease.fence, renewer) => None,
             };
             // After a failure this node stands back, so that the next try goes to another machine's program.
             pause = match outcome {
@@ -118,13 +118,13 @@ impl TaskService {
     }
 
     /// Sends heartbeats until the try is over. Without a leader the call goes on: its result counts if nobody took over.
-    async fn keep_lease(&self, name: &str, fence: u64, keeper: LeaseKeeper) {
+    async fn keep_lease(&self, name: &str, fence: u64, renewer: LeaseRenewer) {
         loop {
             sleep(BEAT).await;
             match self.beat(name, fence).await {
-                Ok(lease) => keeper.renew(lease.good_for_ms),
+                Ok(lease) => renewer.renew(lease.good_for_ms),
                 Err(NodeError::Control(_)) => {
-                    drop(keeper);
+                    drop(renewer);
                     // A report may be on its way, and the program may be about to answer.
                     return sleep(BEAT).await;
                 }

@@ -1,5 +1,5 @@
 //! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only while there is an index.
-//! Queries read it here, and [`keeper`] writes it.
+//! Queries read it here, and [`indexer`] writes it.
 //!
 //! ```text
 //! [0: u64]                         → version · the indexes, each with the partitions that are built
@@ -7,7 +7,7 @@
 //! ```
 //! All of it is derived from the objects. So a tree that is missing or damaged is thrown away and built again.
 
-pub(crate) mod keeper;
+pub(crate) mod indexer;
 #[cfg(test)]
 mod tests;
 

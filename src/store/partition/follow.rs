@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::fields::keeper::Keeper;
+use super::fields::indexer::Indexer;
 use crate::index::{Change, Index, IndexError};
 use crate::journal::writer::Sequence;
 use crate::journal::{Position, writer};
@@ -257,7 +257,7 @@ pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
     pub(super) progress: Arc<Progress>,
     pub(super) prove: Box<dyn Fn(Position) + Send>,
-    pub(super) fields: Keeper,
+    pub(super) fields: Indexer,
     /// Everything before this is in the index.
     pub(super) applied: Position,
     /// Everything before this is proven.

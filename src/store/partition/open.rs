@@ -7,7 +7,7 @@ use std::thread;
 
 use parking_lot::RwLock;
 
-use super::fields::keeper::Keeper;
+use super::fields::indexer::Indexer;
 use crate::damage::Damage;
 use crate::disk::{Disk, FsDisk};
 use crate::index::fjall::FjallIndex;
@@ -88,7 +88,7 @@ pub fn open_dir(
 ) -> Result<(DiskStore, Report), OpenError> {
     let opened = if owner.newborn { salvage::create(index)? } else { salvage::open(index)? };
     let disk = Arc::new(FsDisk::new(journal.to_owned()));
-    let fields = Keeper::open(Some(index.join(FIELDS_DIR)))?;
+    let fields = Indexer::open(Some(index.join(FIELDS_DIR)))?;
     let (store, mut report) = open_with(disk, SIZES, (opened.index, fields), opened.unreadable, owner, on_poison)?;
     report.mended.extend(opened.mended);
     Ok((store, report))
@@ -106,13 +106,13 @@ pub fn open<D: Disk, I: Index>(
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
-    open_with(disk, sizes, (index, Keeper::open(None)?), unreadable, owner, on_poison)
+    open_with(disk, sizes, (index, Indexer::open(None)?), unreadable, owner, on_poison)
 }
 
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
-    (index, mut fields): (I, Keeper),
+    (index, mut fields): (I, Indexer),
     unreadable: Unreadable,
     owner: Owner,
     on_poison: OnPoison,
@@ -165,7 +165,7 @@ fn follow<D: Disk, I: Index>(
     shared: &Arc<Shared<I>>,
     progress: &Arc<Progress>,
     journal: &Arc<Journal<D>>,
-    fields: Keeper,
+    fields: Indexer,
     applied: Position,
     proven: Position,
 ) -> std::io::Result<()> {
@@ -192,7 +192,7 @@ fn follow<D: Disk, I: Index>(
 
 /// Puts a group of the journal into the index again. The order is the journal's, so the last version wins; doing it
 /// twice changes nothing.
-fn replay<I: Index>(index: &I, fields: &mut Keeper, records: &[&[u8]]) -> Result<(), ReplayError> {
+fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Result<(), ReplayError> {
     let (mut decoded, mut changes) = (Vec::with_capacity(records.len()), Vec::with_capacity(records.len()));
     for bytes in records {
         decoded.push(record::decode(bytes).ok_or(ReplayError::UnknownRecord)?);

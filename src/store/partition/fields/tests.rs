@@ -10,7 +10,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Content, Sibling, Stamp};
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 
-use super::keeper::Keeper;
+use super::indexer::Indexer;
 use super::*;
 use crate::index::Change;
 use crate::index::memory::MemoryIndex;
@@ -22,13 +22,13 @@ fn index_of(field: &str) -> index::Index {
 }
 
 struct Bench {
-    keeper: Keeper,
+    indexer: Indexer,
     objects: Arc<MemoryIndex>,
 }
 
 impl Bench {
     fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
-        Self { keeper: Keeper::open(Some(dir.join("fields"))).unwrap(), objects: Arc::clone(objects) }
+        Self { indexer: Indexer::open(Some(dir.join("fields"))).unwrap(), objects: Arc::clone(objects) }
     }
 
     fn write(&mut self, key: &str, value: Option<&str>, is_replay: bool) {
@@ -39,18 +39,18 @@ impl Bench {
             cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: None, content }).encode(&place)
         });
         let changes = [Change { place: place.as_bytes(), object: object.as_deref() }];
-        self.keeper.follow(&*self.objects, &changes, is_replay).unwrap();
+        self.indexer.follow(&*self.objects, &changes, is_replay).unwrap();
         self.objects.apply(&changes).unwrap();
     }
 
     fn want(&self, fields: &[&str]) {
-        *self.keeper.shared.wanted.lock() = Some(fields.iter().map(|field| index_of(field)).collect());
+        *self.indexer.shared.wanted.lock() = Some(fields.iter().map(|field| index_of(field)).collect());
     }
 
     /// Whether there was work.
     fn step(&mut self) -> bool {
-        let is_due = self.keeper.due(true).is_some_and(|due| due <= ringfort_base::time::mono());
-        is_due.then(|| self.keeper.step(&*self.objects).unwrap()).is_some()
+        let is_due = self.indexer.due(true).is_some_and(|due| due <= ringfort_base::time::mono());
+        is_due.then(|| self.indexer.step(&*self.objects).unwrap()).is_some()
     }
 
     fn work(&mut self, fields: &[&str]) {
@@ -67,7 +67,7 @@ impl Bench {
             span,
             limit: u32::MAX,
         };
-        let found = scan(self.keeper.shared.tree.read().as_ref().unwrap(), &search).unwrap();
+        let found = scan(self.indexer.shared.tree.read().as_ref().unwrap(), &search).unwrap();
         found.positions.iter().map(|position| String::from_utf8_lossy(&position.0).replace("\0\0", " ")).collect()
     }
 }
@@ -103,11 +103,11 @@ fn a_replay_brings_back_the_rows_that_a_crash_took_although_the_main_index_kept_
     let mut bench = Bench::open(dir.path(), &objects);
     bench.write("proven", Some("x"), false);
     bench.work(&["a"]);
-    bench.keeper.settle().unwrap();
+    bench.indexer.settle().unwrap();
     bench.write("late", Some("y"), false);
     drop(bench);
     let mut bench = Bench::open(dir.path(), &objects);
-    assert_eq!((bench.keeper.shared.built(&index_of("a")), bench.rows("a").len()), (Partitions::ALL, 1));
+    assert_eq!((bench.indexer.shared.built(&index_of("a")), bench.rows("a").len()), (Partitions::ALL, 1));
     bench.write("late", Some("y"), true);
     assert_eq!(Vec::from_iter(bench.rows("a")), ["x proven", "y late"]);
 }
@@ -118,18 +118,18 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
     let mut bench = Bench::open(dir.path(), &objects);
     bench.write("k", Some("x"), false);
     bench.work(&["a"]);
-    bench.keeper.settle().unwrap();
+    bench.indexer.settle().unwrap();
     drop(bench);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
     objects.apply(&[Change { place: bad.as_bytes(), object: Some(b"no object") }]).unwrap();
     let mut bench = Bench::open(dir.path(), &objects);
-    assert!(bench.keeper.shared.built(&index_of("a")).is_empty());
+    assert!(bench.indexer.shared.built(&index_of("a")).is_empty());
     bench.work(&["a"]);
-    let built = bench.keeper.shared.built(&index_of("a"));
+    let built = bench.indexer.shared.built(&index_of("a"));
     assert_eq!(
         (built.len(), built.contains(bad.partition()), Vec::from_iter(bench.rows("a"))),
         (255, false, vec!["x k".to_owned()])
     );
-    assert!(bench.keeper.shared.failure().unwrap().contains("damaged"));
+    assert!(bench.indexer.shared.failure().unwrap().contains("damaged"));
 }

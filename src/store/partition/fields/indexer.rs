@@ -36,7 +36,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Rows to add, each with its partition, and rows to remove.
 type Rows = BTreeMap<Vec<u8>, Option<[u8; 1]>>;
 
-pub(crate) struct Keeper {
+pub(crate) struct Indexer {
     pub(crate) shared: Arc<Fields>,
     /// None: the store has no place for indexes.
     dir: Option<PathBuf>,
@@ -61,24 +61,24 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
     fs::remove_dir_all(dir).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-impl Keeper {
+impl Indexer {
     /// # Errors
     /// A tree that cannot be used cannot be removed either.
     pub(crate) fn open(dir: Option<PathBuf>) -> Result<Self, IndexError> {
         let (shared, wanted, kept, cursor, skipped, sweep_from) = Default::default();
-        let mut keeper =
+        let mut indexer =
             Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, is_dirty: false };
-        let Some(dir) = keeper.dir.clone().filter(|dir| dir.exists()) else { return Ok(keeper) };
+        let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else { return Ok(indexer) };
         let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir)).ok().and_then(Result::ok);
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
             Some((built, tree)) => {
-                *keeper.shared.tree.write() = Some(tree);
-                keeper.wanted = built.values().map(|(index, _)| index.clone()).collect();
-                keeper.publish(built);
+                *indexer.shared.tree.write() = Some(tree);
+                indexer.wanted = built.values().map(|(index, _)| index.clone()).collect();
+                indexer.publish(built);
             }
-            None => keeper.discard()?,
+            None => indexer.discard()?,
         }
-        Ok(keeper)
+        Ok(indexer)
     }
 
     fn publish(&mut self, built: Built) {
