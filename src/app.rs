@@ -24,7 +24,7 @@ use ringfort_cli::{Arguments, Command, dispatch, output};
 use ringfort_cluster::last_words;
 use ringfort_config::{Config, JOIN_FILE};
 use ringfort_console as console;
-use ringfort_diagnostics::crashes::{courier, panic_hook, refused_start};
+use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start};
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_http::route::RouteSet;
@@ -141,8 +141,8 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
             return Ok(Exit::Ok.code());
         }
     }
-    if std::env::var_os(courier::COURIER).is_some() {
-        return courier_process(config.data().as_path());
+    if std::env::var_os(crash_sender::CRASH_SENDER).is_some() {
+        return crash_sender_process(config.data().as_path());
     }
     if let Ok(told) = std::env::var(node_rescue::RESCUE) {
         return rescue::process(&config, &logs, &told);
@@ -183,10 +183,10 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
 }
 
 /// `ringfort run` once more, for a moment: takes a crash report to other nodes.
-fn courier_process(data: &Path) -> Result<u8, Failure> {
+fn crash_sender_process(data: &Path) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
-    Ok(runtime.block_on(courier::run(data)).code())
+    Ok(runtime.block_on(crash_sender::run(data)).code())
 }
 
 /// The runtime says that it turns, for the watchdog of the supervisor.

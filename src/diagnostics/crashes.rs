@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use ringfort_base::cgroup;
 use tokio::sync::mpsc;
 
-use crate::crashes::courier::PeerList;
+use crate::crashes::crash_sender::PeerList;
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
@@ -36,7 +36,7 @@ use ringfort_runtime::{Runtime, procfs};
 use ringfort_store::crashes::{Crashes, Listing};
 
 pub mod classify;
-pub mod courier;
+pub mod crash_sender;
 pub mod panic_hook;
 pub mod refused_start;
 pub mod view;
@@ -116,7 +116,7 @@ impl CrashReports {
         Crashes::of(self.disk.dir())
     }
 
-    /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a courier calls, until the node stops.
+    /// Reports panics, delivers what is not delivered yet, and keeps the list of whom a crash sender calls, until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
         let mut moved = self.control.moved();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
@@ -278,8 +278,8 @@ impl CrashReports {
         }
     }
 
-    /// Answers a courier, who may ask for one thing only.
-    pub async fn answer_courier(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+    /// Answers a crash sender, who may ask for one thing only.
+    pub async fn answer_crash_sender(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match RequestFrame::decode(bytes) {
             Ok(RequestFrame { request: Request::Diagnosis(request), .. }) => {
                 if let DiagnosisRequest::KeepCrash(report) = *request {

@@ -1,7 +1,7 @@
 //! The supervisor starts the worker from the same binary, forwards signals and restarts it after a failure. Both share
 //! a process group, and the worker dies with the supervisor. The supervisor uses no network, store or threads.
 //!
-//! Every unclean exit becomes a crash report. A courier takes it to other nodes while the next worker starts (ADR 26).
+//! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next worker starts (ADR 26).
 //! If every start fails, the previous release takes over while the way back is open. Otherwise a rescue console replaces
 //! the worker (see [`rescue`]).
 
@@ -16,13 +16,13 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 
-use crate::crashes::{classify, courier, refused_start};
+use crate::crashes::{classify, crash_sender, refused_start};
 use crate::logs::Logs;
 use crate::rescue::look::DataLocation;
 use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{COURIER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
+use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
 use ringfort_base::release;
 use ringfort_base::{flight, program, time};
 use ringfort_proto::control::update::CRASH_LOOP;
@@ -50,7 +50,7 @@ pub const DIE_WITH: &str = "RINGFORT_DIE_WITH";
 const FALL_BACK_REASON_BYTES: usize = 300;
 
 /// Couriers that are on their way at once: each ends by itself after a while.
-const COURIERS: usize = 8;
+const CRASH_SENDERS: usize = 8;
 
 /// Runs workers until one ends in order or cannot be helped by a restart. Returns the status to end with. They have
 /// `environment` beside that of this process.
@@ -65,7 +65,7 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
         logs,
         signals: Signals::new()?,
         marker: Marker::of(data),
-        couriers: Vec::new(),
+        crash_senders: Vec::new(),
         lives: Lives::default(),
         left: None,
         refused: None,
@@ -90,7 +90,7 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
             if let Some(report) = supervisor.refused.take() {
                 refused_start::deliver_report(data, report).await;
             }
-            supervisor.see_couriers_off().await;
+            supervisor.await_crash_senders().await;
             return Ok(code);
         }
     }
@@ -113,7 +113,7 @@ struct Supervisor<'a> {
     logs: &'a Logs,
     signals: Signals,
     marker: Marker,
-    couriers: Vec<Child>,
+    crash_senders: Vec<Child>,
     lives: Lives,
     /// What the last end left behind.
     left: Option<LastExit>,
@@ -188,7 +188,7 @@ impl Supervisor<'_> {
         if may_write {
             // Whoever finds it would report the same end once more.
             self.marker.remove();
-            left.new.take().iter().for_each(|report| self.send_courier(report));
+            left.new.take().iter().for_each(|report| self.start_crash_sender(report));
         }
         self.left = Some(left);
     }
@@ -224,14 +224,14 @@ impl Supervisor<'_> {
                 // From a terminal both processes hear it; the worker takes a second one calmly.
                 signal = self.signals.next() => signal,
                 _at = tick.tick() => {
-                    self.couriers.retain_mut(|courier| matches!(courier.try_wait(), Ok(None)));
+                    self.crash_senders.retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
                     let pid = worker.id().unwrap_or(0);
                     let found = self.marker.note_holding(watched.holds(), pid, self.data);
-                    found.iter().for_each(|report| self.send_courier(report));
+                    found.iter().for_each(|report| self.start_crash_sender(report));
                     watched.pass_on(self.logs);
                     match watched.look(pid) {
                         Some(signal) => {
-                            watched.hang().iter().for_each(|report| self.send_courier(report));
+                            watched.hang().iter().for_each(|report| self.start_crash_sender(report));
                             signal
                         }
                         None => continue,
@@ -248,8 +248,8 @@ impl Supervisor<'_> {
     }
 
     /// Has a report taken to other nodes. Where no process is to be had the next worker does it, if it is on the disk.
-    fn send_courier(&mut self, report: &Report) {
-        if self.couriers.len() >= COURIERS {
+    fn start_crash_sender(&mut self, report: &Report) {
+        if self.crash_senders.len() >= CRASH_SENDERS {
             return;
         }
         let parcel = flight::parcel(&report.encode());
@@ -258,26 +258,28 @@ impl Supervisor<'_> {
         let started = program::own().and_then(|binary| {
             Command::new(binary)
                 .args(self.arguments)
-                .env(courier::COURIER, report.id.as_str())
+                .env(crash_sender::CRASH_SENDER, report.id.as_str())
                 .env(WORKER_OF, std::process::id().to_string())
                 .stdin(parcel?)
                 .kill_on_drop(true)
                 .spawn()
         });
         match started {
-            Ok(courier) => self.couriers.push(courier),
-            Err(error) => tracing::warn!(%error, "no courier could be started; the next worker delivers the report"),
+            Ok(crash_sender) => self.crash_senders.push(crash_sender),
+            Err(error) => {
+                tracing::warn!(%error, "no crash sender could be started; the next worker delivers the report")
+            }
         }
     }
 
     /// No worker comes after this one: those that are on their way get their time.
-    async fn see_couriers_off(&mut self) {
+    async fn await_crash_senders(&mut self) {
         let all = async {
-            for courier in &mut self.couriers {
-                let _ended = courier.wait().await;
+            for crash_sender in &mut self.crash_senders {
+                let _ended = crash_sender.wait().await;
             }
         };
-        let _late = tokio::time::timeout(COURIER_BUDGET, all).await;
+        let _late = tokio::time::timeout(CRASH_SENDER_BUDGET, all).await;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node has a
-//! [`queue`], which proposes them. The [`courier`] takes the questions of all keys to their owners, where the [`acceptor`] answers.
+//! [`queue`], which proposes them. The [`batcher`] takes the questions of all keys to their owners, where the [`acceptor`] answers.
 
 mod acceptor;
-mod courier;
+mod batcher;
 mod queue;
 
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::coordinator::bucket_gone;
 use acceptor::Acceptor;
-use courier::{Courier, Heard, Letter, Reply};
+use batcher::{Heard, Letter, Reply, VoteBatcher};
 use queue::{Ending, Mail, Push, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -64,7 +64,7 @@ pub struct Strong {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     acceptor: Arc<Acceptor>,
-    courier: Courier,
+    batcher: VoteBatcher,
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
     /// Until when the requests of a key are handed over.
     contended: Mutex<HashMap<IndexKey, u64>>,
@@ -108,13 +108,13 @@ impl Strong {
             Arc::clone(&runtime.control),
             Arc::clone(&runtime.cluster),
         ));
-        let courier = Courier::new(Arc::clone(&acceptor));
+        let batcher = VoteBatcher::new(Arc::clone(&acceptor));
         Self {
             store: runtime.store.clone(),
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             acceptor,
-            courier,
+            batcher,
             queues: Default::default(),
             contended: Default::default(),
             dots: Default::default(),
@@ -191,7 +191,7 @@ impl Strong {
         let question = Question { place: WireKey::from(place), epoch, floor: 0, step };
         let (to, (back, mut replies)) =
             (owners.into_iter().filter(|owner| *owner != me).collect(), mpsc::channel(2 * usize::from(REPLICAS_MAX)));
-        self.courier.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
+        self.batcher.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
         while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) =
             timeout(Duration::from_millis(core.until_ms().saturating_sub(now_ms())), replies.recv()).await
         {

@@ -38,7 +38,7 @@ use ringfort_base::rng;
 mod arrive;
 mod call;
 pub mod count;
-pub mod courier;
+pub mod crash_sender;
 mod cut;
 mod dial;
 pub mod guest;
@@ -62,7 +62,7 @@ const GUESTS_MAX: usize = 8;
 /// than any restart takes, so that the two do not take turns.
 const TWIN_REMEMBERED: Duration = Duration::from_secs(60);
 /// Couriers served at once: each costs a synced file.
-const COURIERS_MAX: usize = 4;
+const CRASH_SENDERS_MAX: usize = 4;
 
 /// Where and how.
 #[derive(Debug)]
@@ -107,8 +107,8 @@ pub trait Inbox: Send + Sync + 'static {
     /// Answers the one question of a machine that is no node yet. Dropped when its time is over.
     fn guest(&self, from: SocketAddr, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
-    /// Answers the one question of an admitted node's courier. Dropped when its time is over.
-    fn courier(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    /// Answers the one question of an admitted node's crash sender. Dropped when its time is over.
+    fn crash_sender(&self, _from: NodeId, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
@@ -224,7 +224,7 @@ struct Shared {
     left: Mutex<Vec<String>>,
     arrivals: Arrivals,
     guests: Arc<Semaphore>,
-    couriers: Arc<Semaphore>,
+    crash_senders: Arc<Semaphore>,
     tasks: Tasks,
     address: SocketAddr,
     changes: watch::Sender<u64>,
@@ -269,7 +269,7 @@ impl Peers {
             left: Mutex::default(),
             arrivals: Arrivals::default(),
             guests: Arc::new(Semaphore::new(GUESTS_MAX)),
-            couriers: Arc::new(Semaphore::new(COURIERS_MAX)),
+            crash_senders: Arc::new(Semaphore::new(CRASH_SENDERS_MAX)),
             tasks: Tasks::new(),
             address: listener.local_addr()?,
             changes: watch::Sender::new(0),

@@ -33,10 +33,10 @@ pub fn reason(report: &Value) -> String {
     report["reason"].as_str().unwrap().to_owned()
 }
 
-/// Where a node listens to others, as another one has noted it for its couriers, once all have.
+/// Where a node listens to others, as another one has noted it for its crash senders, once all have.
 pub async fn peer_address(cluster: &Cluster, of: u64) -> String {
     for node in 0..3 {
-        eventually("whom a courier calls is noted", async || {
+        eventually("whom a crash sender calls is noted", async || {
             let list = std::fs::read_to_string(cluster.data(node).join("blackbox/peers.json")).ok()?;
             (list.matches("\"node\"").count() == 2).then_some(())
         })
@@ -239,7 +239,7 @@ async fn on_a_failing_disk() -> (Cluster, Failing) {
     cluster.start_again(VICTIM);
     cluster.ready(VICTIM).await;
     let marker = cluster.data(VICTIM).join("blackbox/running.json");
-    // What is heard of it is told by its age, which a courier's way adds to.
+    // What is heard of it is told by its age, which a crash sender's way adds to.
     let age = || marker.metadata().ok()?.modified().ok()?.elapsed().ok();
     eventually("its run is marked for a while", async || age().filter(|age| *age > Duration::from_secs(3))).await;
     (cluster, disk)
@@ -307,7 +307,7 @@ async fn a_disk_that_can_only_be_read_is_the_cause_that_others_are_told_and_stay
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_words_stay_the_cause_where_no_report_came_of_that_end() {
     let (mut cluster, disk) = on_a_failing_disk().await;
-    // No courier knows whom to call.
+    // No crash sender knows whom to call.
     std::fs::remove_file(cluster.data(VICTIM).join("blackbox/peers.json")).unwrap();
     ends_by_its_disk(&cluster, &disk).await;
     assert_eq!(reports(&cluster.data(0), 2), Vec::<Value>::new());

@@ -195,7 +195,7 @@ async fn every_way_to_fail_is_reported_on_another_node_and_harms_nobody_else() {
     let memory = Memory::new();
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    eventually("whom a courier calls is noted", async || {
+    eventually("whom a crash sender calls is noted", async || {
         let list = std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
         (list.matches("\"node\"").count() == 2).then_some(())
     })
@@ -292,7 +292,7 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "n": 3 })).await;
     let worker = worker_of(&cluster, VICTIM).await;
-    eventually("whom a courier calls is noted", async || {
+    eventually("whom a crash sender calls is noted", async || {
         let list = std::fs::read_to_string(cluster.data(VICTIM).join("blackbox/peers.json")).ok()?;
         (list.matches("\"node\"").count() == 2).then_some(())
     })

@@ -220,7 +220,7 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
     let took = patient.loops().await;
     eprintln!("from the first failure to the rescue console: {:.1} s", took.as_secs_f64());
     assert!(took < RESCUED_WITHIN, "{took:?}");
-    eventually("no courier is on its way", async || {
+    eventually("no crash sender is on its way", async || {
         let crashes = std::fs::read_dir(patient.node.data.join("crashes")).unwrap();
         let waits = crashes.into_iter().any(|file| file.unwrap().path().extension().is_some_and(|end| end == "todo"));
         (!waits && children(patient.node.pid()).len() == 1).then_some(())
@@ -467,7 +467,7 @@ async fn over_https_it_shows_the_certificate_of_the_node() {
 async fn other_nodes_say_that_one_fails_at_every_start_and_where_to_look() {
     let cluster = Cluster::start(3).await;
     cluster.bucket("t", json!({ "kind": "lww" })).await;
-    eventually("whom a courier calls is noted", async || {
+    eventually("whom a crash sender calls is noted", async || {
         let list = std::fs::read_to_string(cluster.data(1).join("blackbox/peers.json")).ok()?;
         (list.matches("\"node\"").count() == 2).then_some(())
     })
@@ -513,7 +513,7 @@ async fn where_the_system_gives_too_few_threads_for_a_node_there_is_a_console_th
     patient.user("ann", "admin").await;
     let worker = children(patient.node.pid())[0];
     few.take(Pid::from_raw(patient.node.pid()).unwrap());
-    // For the supervisor, the console and a courier; a node needs more.
+    // For the supervisor, the console and a crash sender; a node needs more.
     let there: u64 = few.read("pids.current").trim().parse().unwrap();
     few.allow(&["pids.max"], &(there + 6).to_string());
     kill_process(Pid::from_raw(worker).unwrap(), Signal::KILL).unwrap();

@@ -26,8 +26,8 @@ pub const RUNTIME_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Between two beats of the runtime.
 pub const RUNTIME_BEAT: Duration = Duration::from_millis(250);
 
-/// How long a courier may take, with all peers together.
-pub const COURIER_BUDGET: Duration = Duration::from_secs(10);
+/// How long a crash sender may take, with all peers together.
+pub const CRASH_SENDER_BUDGET: Duration = Duration::from_secs(10);
 
 /// Ends in a row, each soon after its start, after which a rescue console is served in place of a worker: one more of the same
 /// would only say the same, and with the pauses between them a passing cause has had its time.

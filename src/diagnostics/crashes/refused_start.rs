@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::crashes::{classify, courier};
+use crate::crashes::{classify, crash_sender};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
-use ringfort_base::limits::COURIER_BUDGET;
+use ringfort_base::limits::CRASH_SENDER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::diagnostics::crash::{CrashId, Kind, Report};
 use ringfort_proto::diagnostics::dates;
@@ -21,7 +21,7 @@ use ringfort_store::{data_dir, identity};
 const REFUSAL_AGAIN: Duration = Duration::from_secs(3600);
 
 /// Tells the others, as far as the directory says who this node is and whom to tell, and no other process has it: that one
-/// runs, whatever somebody starts beside it. Returns after [`COURIER_BUDGET`] at the latest.
+/// runs, whatever somebody starts beside it. Returns after [`CRASH_SENDER_BUDGET`] at the latest.
 pub async fn tell(data: &Path, exit: Exit, sentence: &str) {
     if let Some(report) = report(data, exit, sentence) {
         deliver_report(data, report).await;
@@ -34,7 +34,7 @@ pub async fn deliver_report(data: &Path, report: Report) {
         return;
     }
     let Some(report) = kept(data, report) else { return };
-    match tokio::time::timeout(COURIER_BUDGET, courier::deliver(data, &report)).await {
+    match tokio::time::timeout(CRASH_SENDER_BUDGET, crash_sender::deliver(data, &report)).await {
         Ok(Ok(_)) => {}
         Ok(Err(reason)) => tracing::debug!(reason, "others could not be told why this start is refused"),
         Err(_late) => tracing::debug!("others could not be told in time why this start is refused"),
@@ -54,13 +54,13 @@ fn report(data: &Path, exit: Exit, sentence: &str) -> Option<Report> {
 
 fn may_tell(data: &Path) -> bool {
     data_dir::refuse_root(data).is_ok()
-        && courier::knows_peers(data)
+        && crash_sender::knows_peers(data)
         && !matches!(data_dir::lock(data), Err(DataDirError::InUse { .. }))
 }
 
 /// Keeps it, where that may be. Returns what is to be sent; nothing, where others were told the same since the node last ran.
 fn kept(data: &Path, report: Report) -> Option<Report> {
-    let (crashes, ran) = (Crashes::of(data), courier::peers_noted(data).ok()?);
+    let (crashes, ran) = (Crashes::of(data), crash_sender::peers_noted(data).ok()?);
     let ran_ms = u64::try_from(ran.mtime()).unwrap_or(0) * 1000;
     // A date after now comes from a wrong clock, and says nothing about what was told lately.
     let latest_ms = report.at_ms.saturating_add(dates::AHEAD_MS_MAX);
@@ -92,7 +92,7 @@ fn kept(data: &Path, report: Report) -> Option<Report> {
 
 #[cfg(test)]
 mod tests {
-    use crate::crashes::courier::PeerList;
+    use crate::crashes::crash_sender::PeerList;
     use ringfort_base::exit::Exit;
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::crash::Report;

@@ -104,7 +104,7 @@ impl Supervisor<'_> {
                     return Ok(if signal == Signal::HUP { End::Try } else { End::Stopped });
                 }
                 _at = tick.tick() => {
-                    self.couriers.retain_mut(|courier| matches!(courier.try_wait(), Ok(None)));
+                    self.crash_senders.retain_mut(|crash_sender| matches!(crash_sender.try_wait(), Ok(None)));
                     // While somebody looks at the directory, or mends it, no worker could have it.
                     if time::mono() >= until && !self.is_in_use() {
                         tracing::info!("a worker is tried again");

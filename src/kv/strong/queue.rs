@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::courier::{Heard, Letter, Reply};
+use super::batcher::{Heard, Letter, Reply};
 use super::{CHECK_EVERY_MS, NO_MAJORITY_MS, SLOW_MAJORITY_MS, Strong, count, rules_of};
 use crate::coordinator::timer::Timer;
 use crate::mint;
@@ -286,7 +286,7 @@ impl Queue {
         self.basis.ballot = Some(ballot);
         let Basis { epoch, floor, .. } = self.basis;
         let question = Question { place: WireKey::from(&self.place), epoch, floor, step };
-        self.strong.courier.send(Letter {
+        self.strong.batcher.send(Letter {
             to,
             question,
             ballot,

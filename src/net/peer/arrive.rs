@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
 use crate::peer::count::Count;
-use crate::peer::courier::Courier;
+use crate::peer::crash_sender::CrashSender;
 use crate::peer::guest::UnauthenticatedPeer;
 use crate::peer::serve::Admitted;
 use crate::peer::stream::{Ended, Stream};
@@ -149,9 +149,9 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
                 shared.counters.add(Count::ArrivalTimedOut);
             }
         }
-        Ok(Some(Caller::Courier(courier))) => {
+        Ok(Some(Caller::CrashSender(crash_sender))) => {
             let served = tokio::select! {
-                served = tokio::time::timeout_at(deadline, courier.serve(&shared, place)) => served,
+                served = tokio::time::timeout_at(deadline, crash_sender.serve(&shared, place)) => served,
                 () = shared.tasks.stopped() => return,
             };
             if served.is_err() {
@@ -166,7 +166,7 @@ async fn arrive(shared: Arc<Shared>, tcp: TcpStream, from: SocketAddr, place: Ar
 /// Who it turned out to be. There is nothing else to be.
 enum Caller {
     UnauthenticatedPeer(UnauthenticatedPeer),
-    Courier(Courier),
+    CrashSender(CrashSender),
     Peer(Admitted),
 }
 
@@ -265,11 +265,11 @@ impl Arrival {
                 None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
             },
             // Says nothing of which life is spoken with, and none is judged by it.
-            (Some(node), Purpose::Courier) => match shared.peer(node) {
+            (Some(node), Purpose::CrashSender) => match shared.peer(node) {
                 Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
                     Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
                 }
-                Some(peer) if peer.named.load(Ordering::Relaxed) => Ok(Found::Courier(node)),
+                Some(peer) if peer.named.load(Ordering::Relaxed) => Ok(Found::CrashSender(node)),
                 Some(_) => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
                 None => match shared.inbox.removed(node) {
                     Some(why) => Err((Count::NotAdmitted, Reason::Removed, why)),
@@ -297,7 +297,7 @@ fn not_known(node: NodeId) -> String {
 
 enum Found {
     UnauthenticatedPeer,
-    Courier(NodeId),
+    CrashSender(NodeId),
     Peer(Arc<super::Peer>, Lane, Option<Life>),
 }
 
@@ -307,7 +307,7 @@ impl Found {
             Self::UnauthenticatedPeer => {
                 Caller::UnauthenticatedPeer(UnauthenticatedPeer::new(arrival.stream, arrival.from))
             }
-            Self::Courier(node) => Caller::Courier(Courier::new(arrival.stream, node)),
+            Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
             Self::Peer(peer, lane, life) => Caller::Peer(Admitted::new(shared, peer, lane, life, arrival)),
         }
     }

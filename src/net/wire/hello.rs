@@ -43,7 +43,7 @@ pub enum Purpose {
     /// A lane of an admitted node.
     Lane(Lane),
     /// A process of an admitted node that brings a report of how another process of it ended. No lane, and of no life.
-    Courier,
+    CrashSender,
     /// Something that a later release knows.
     Other,
 }
@@ -115,14 +115,14 @@ impl Purpose {
             Self::Lane(Lane::Control) => 2,
             Self::Lane(Lane::Requests) => 3,
             Self::Lane(Lane::Bulk) => 4,
-            Self::Courier => 5,
+            Self::CrashSender => 5,
             Self::Other => 255,
         }
     }
 
     fn from_code(code: u8) -> Self {
         let lanes = Lane::ALL.into_iter().map(Self::Lane);
-        lanes.chain([Self::Join, Self::Courier]).find(|purpose| purpose.code() == code).unwrap_or(Self::Other)
+        lanes.chain([Self::Join, Self::CrashSender]).find(|purpose| purpose.code() == code).unwrap_or(Self::Other)
     }
 }
 

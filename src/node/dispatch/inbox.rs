@@ -88,10 +88,10 @@ impl Inbox for Post {
         })
     }
 
-    fn courier(&self, from: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn crash_sender(&self, from: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match self.node.get() {
-                Some(node) => node.crash_reports.answer_courier(from, &body).await,
+                Some(node) => node.crash_reports.answer_crash_sender(from, &body).await,
                 None => Vec::new(),
             }
         })

@@ -66,13 +66,13 @@ struct Answers {
     steady_ms: Option<u64>,
 }
 
-pub(super) struct Courier {
+pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
     looks: Batcher<Letter>,
     votes: Batcher<Letter>,
 }
 
-impl Courier {
+impl VoteBatcher {
     pub(super) fn new(acceptor: Arc<Acceptor>) -> Self {
         Self { acceptor, looks: Batcher::default(), votes: Batcher::default() }
     }

@@ -1,4 +1,4 @@
-//! A courier connection delivers one crash report from a process without a store. It shows the node's certificate, but
+//! A crash sender connection delivers one crash report from a process without a store. It shows the node's certificate, but
 //! is not a lane and does not count as a run of the node.
 
 use std::panic::AssertUnwindSafe;
@@ -19,20 +19,20 @@ use crate::wire::{FrameError, Kind, Silence};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
-/// A courier of an admitted node. All that can be done with it is [`Courier::serve`].
-pub(super) struct Courier {
+/// A crash sender of an admitted node. All that can be done with it is [`CrashSender::serve`].
+pub(super) struct CrashSender {
     stream: Incoming,
     node: NodeId,
 }
 
-impl Courier {
+impl CrashSender {
     pub(super) fn new(stream: Incoming, node: NodeId) -> Self {
         Self { stream, node }
     }
 
     /// Takes its one question and answers it. Where there are too many of them it is told so before it has said it.
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, place: ArrivalPermit) {
-        let Ok(turn) = shared.couriers.try_acquire() else {
+        let Ok(turn) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
             let _gone = self.stream.say(Kind::Unanswered, 1, &Silence::Busy.encode()).await;
             return self.stream.close().await;
@@ -46,7 +46,7 @@ impl Courier {
             Err(ended) => return shared.count_end(&ended),
         };
         let (node, question) = (self.node, frame.body);
-        let answering = AssertUnwindSafe(async { shared.inbox.courier(node, question).await }).catch_unwind();
+        let answering = AssertUnwindSafe(async { shared.inbox.crash_sender(node, question).await }).catch_unwind();
         let said = match answering.await {
             Ok(answer) => self.stream.say(Kind::Answer, frame.id, &answer).await,
             Err(_panic) => {
@@ -112,7 +112,7 @@ async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     body: &[u8],
 ) -> Result<(Kind, Vec<u8>), Ended> {
     stream.reader.trust();
-    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Courier, life: None }).await?;
+    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::CrashSender, life: None }).await?;
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
         stream.say(Kind::Question, 1, body).await?;

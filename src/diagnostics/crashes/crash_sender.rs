@@ -1,4 +1,4 @@
-//! The courier: a short-lived process that gives a crash report to other nodes while its own has no worker. It reads who the
+//! The crash sender: a short-lived process that gives a crash report to other nodes while its own has no worker. It reads who the
 //! node is and whom to call, and nothing else of the data directory; it does not take the directory's lock. It gets the report
 //! on standard input.
 
@@ -13,10 +13,10 @@ use ringfort_base::codec::Blob;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
-    COURIER_BUDGET, CRASH_BYTES_MAX, CRASH_COPIES, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX,
+    CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX,
 };
 use ringfort_base::time;
-use ringfort_net::peer::courier;
+use ringfort_net::peer::crash_sender;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_proto::diagnostics::crash::Report;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -25,13 +25,13 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::identity::peer;
 use ringfort_store::{data_dir, identity};
 
-/// How long the courier waits for one peer: a connection, a handshake, one synced file.
-const COURIER_TURN: Duration = Duration::from_secs(3);
-/// Bytes of the list of peers that a courier reads.
+/// How long the crash sender waits for one peer: a connection, a handshake, one synced file.
+const CRASH_SENDER_TURN: Duration = Duration::from_secs(3);
+/// Bytes of the list of peers that a crash sender reads.
 const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 
-/// Tells a process that it is a courier, and of which report, which is its standard input.
-pub const COURIER: &str = "RINGFORT_COURIER";
+/// Tells a process that it is a crash sender, and of which report, which is its standard input.
+pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
 
 /// The file with whom to call.
 const PEERS: &str = "blackbox/peers.json";
@@ -66,7 +66,7 @@ impl PeerList {
         Self { peers: vec![PeerNoted { node, addresses: vec![address.to_owned()] }] }
     }
 
-    /// Writes it where a courier looks.
+    /// Writes it where a crash sender looks.
     ///
     /// # Errors
     /// Of the operating system.
@@ -104,12 +104,12 @@ pub async fn run(data: &Path) -> Exit {
     let report = match handed() {
         Ok(report) => report,
         Err(reason) => {
-            tracing::warn!(reason, "a courier was handed no crash report; the worker sends what is on the disk");
+            tracing::warn!(reason, "a crash sender was handed no crash report; the worker sends what is on the disk");
             return Exit::Usage;
         }
     };
     let id = report.id.clone();
-    match tokio::time::timeout(COURIER_BUDGET, deliver(data, &report)).await {
+    match tokio::time::timeout(CRASH_SENDER_BUDGET, deliver(data, &report)).await {
         Ok(Ok(true)) => Exit::Ok,
         Ok(Ok(false)) | Err(_) => {
             tracing::warn!(id = id.as_str(), "a crash report did not reach two other nodes; the worker tries again");
@@ -168,7 +168,15 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
 async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest) -> Result<(), String> {
     let mut last = "it has no address".to_owned();
     for address in &peer.addresses {
-        match courier::ask(proof, peer.node, address, &question(request.clone(), COURIER_TURN), COURIER_TURN).await {
+        match crash_sender::ask(
+            proof,
+            peer.node,
+            address,
+            &question(request.clone(), CRASH_SENDER_TURN),
+            CRASH_SENDER_TURN,
+        )
+        .await
+        {
             Ok(answer) => match ResponseFrame::decode(&answer) {
                 Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) if *found == DiagnosisResponse::Kept => {
                     return Ok(());
