@@ -89,7 +89,7 @@ impl Timeline {
     /// All that is kept behind this one; without one, all that is kept.
     #[must_use]
     pub fn events_after(&self, id: Option<EventId>) -> Following {
-        let mine = EventId { node: self.cluster.who.node, start: self.life(), seq: 0 };
+        let mine = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
         let known = id.filter(|id| (id.node, id.start) == (mine.node, mine.start));
         let kept = self.recent.lock();
         let rest = kept.after(known.map_or(0, |id| id.seq));
@@ -99,7 +99,7 @@ impl Timeline {
         Following { missed: id.is_some() && (known.is_none() || rest.missed), events, last }
     }
 
-    pub(crate) fn life(&self) -> u64 {
+    pub(crate) fn start_number(&self) -> u64 {
         self.cluster.marks.read(|marks| marks.starts)
     }
 }

@@ -72,18 +72,18 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
     };
     let _as_long_as_this_runs = Beat::begin();
     loop {
-        let over = match supervisor.one_life().await? {
+        let over = match supervisor.run_worker().await? {
             // The previous release may read what this one takes for damage. That says too little to take the others back.
-            Life::Over(code)
+            WorkerEnd::Over(code)
                 if code == Exit::BadData.code()
                     && fall_back(data, "could not read its data", supervisor.last_reason()) =>
             {
                 None
             }
-            Life::Over(code) => Some(code),
-            Life::Ended(Next::Again(pause)) => supervisor.rest(pause).await,
-            Life::Ended(Next::Rescue) if fall_back(data, CRASH_LOOP, supervisor.last_reason()) => None,
-            Life::Ended(Next::Rescue) => supervisor.rescue().await,
+            WorkerEnd::Over(code) => Some(code),
+            WorkerEnd::Ended(Next::Again(pause)) => supervisor.rest(pause).await,
+            WorkerEnd::Ended(Next::Rescue) if fall_back(data, CRASH_LOOP, supervisor.last_reason()) => None,
+            WorkerEnd::Ended(Next::Rescue) => supervisor.rescue().await,
         };
         let over = over.or_else(|| supervisor.has_fallen_back().then_some(Exit::Switched.code()));
         if let Some(code) = over {
@@ -97,7 +97,7 @@ pub async fn run(arguments: &[OsString], data: &Path, logs: &Logs, environment: 
 }
 
 /// How a worker's life ended.
-enum Life {
+enum WorkerEnd {
     /// With this status all is over.
     Over(u8),
     /// Another one may do better.
@@ -123,7 +123,7 @@ struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     /// A worker from its start to its end.
-    async fn one_life(&mut self) -> io::Result<Life> {
+    async fn run_worker(&mut self) -> io::Result<WorkerEnd> {
         let mut watched = WatchedWorker::new(self.data);
         let mut worker = watched.start(|deck| self.start(deck))?;
         let (status, asked_to_stop) = self.until_end(&mut worker, &mut watched).await?;
@@ -131,8 +131,8 @@ impl Supervisor<'_> {
         let in_order = code.is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
             || asked_to_stop && is_told_to_stop(status);
         let life = match code {
-            Some(code) => Life::Over(code),
-            None => Life::Ended(self.next(&watched)),
+            Some(code) => WorkerEnd::Over(code),
+            None => WorkerEnd::Ended(self.next(&watched)),
         };
         if in_order {
             self.marker.remove();
@@ -164,14 +164,14 @@ impl Supervisor<'_> {
     }
 
     /// Keeps the report about an end, and has it taken to other nodes.
-    fn note_end(&mut self, watched: &mut WatchedWorker, status: ExitStatus, asked_to_stop: bool, life: &Life) {
+    fn note_end(&mut self, watched: &mut WatchedWorker, status: ExitStatus, asked_to_stop: bool, life: &WorkerEnd) {
         // Of an end that follows from one before others know the reason, and whoever may have another one's identity does not
         // speak in its name.
         let is_first = self.left.is_none() && !watched.holds();
-        let is_refused = is_first && matches!(life, Life::Over(code) if *code != Exit::BadData.code());
-        let may_write = watched.holds() || matches!(life, Life::Ended(_)) && watched.may_write();
+        let is_refused = is_first && matches!(life, WorkerEnd::Over(code) if *code != Exit::BadData.code());
+        let may_write = watched.holds() || matches!(life, WorkerEnd::Ended(_)) && watched.may_write();
         let Some(mut report) = watched.report(status, asked_to_stop) else { return };
-        report.rescue = matches!(life, Life::Ended(Next::Rescue)) && !may_fall_back(self.data);
+        report.rescue = matches!(life, WorkerEnd::Ended(Next::Rescue)) && !may_fall_back(self.data);
         if is_refused {
             self.refused = Some(report.clone());
         }

@@ -219,7 +219,7 @@ impl Timeline {
 
     /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
     pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
-        let (node, start) = (self.cluster.who.node, self.life());
+        let (node, start) = (self.cluster.who.node, self.start_number());
         let mut recent = self.recent.lock();
         for event in events {
             let (seq, at_ms) = (recent.last() + 1, time::wall_ms());
@@ -316,7 +316,7 @@ impl Timeline {
     }
 
     fn recent_changes(&self, since_ms: u64, until_ms: u64) -> Vec<Vec<u8>> {
-        let (node, start) = (self.cluster.who.node, self.life());
+        let (node, start) = (self.cluster.who.node, self.start_number());
         let recent = self.recent.lock();
         let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
         fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()

@@ -21,8 +21,8 @@ use crate::peer::arrive::Arrivals;
 use crate::peer::call::PendingCall;
 use crate::peer::count::{Count, Counters};
 use crate::peer::cut::Cuts;
+use crate::peer::incarnations::Incarnations;
 use crate::peer::lane::{OutLane, PerLane};
-use crate::peer::lives::Lives;
 use crate::peer::serve::InLane;
 use crate::peer::stream::Ended;
 use crate::peer::trouble::Trouble;
@@ -30,7 +30,7 @@ use crate::peer::twins::DuplicateNode;
 use crate::task::Tasks;
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::Lane;
-use crate::wire::hello::{Life, VERSIONS, Versions};
+use crate::wire::hello::{Incarnation, VERSIONS, Versions};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_ADDRESSES_MAX, PEERS_MAX};
 use ringfort_base::rng;
@@ -42,8 +42,8 @@ pub mod crash_sender;
 mod cut;
 mod dial;
 pub mod guest;
+mod incarnations;
 mod lane;
-mod lives;
 pub mod round_trips;
 mod serve;
 mod stream;
@@ -72,11 +72,11 @@ pub struct Settings {
     pub versions: Versions,
     /// Time to say who one is; other than [`ARRIVAL_TIMEOUT`] in tests only.
     pub arrival_timeout: Duration,
-    /// How long a peer's later life must be silent before an earlier one is spoken with; other than [`TWIN_REMEMBERED`] in
+    /// How long a peer's later incarnation must be silent before an earlier one is spoken with; other than [`TWIN_REMEMBERED`] in
     /// tests only.
     pub twin_remembered: Duration,
-    /// Which life of this node this is.
-    pub life: Option<Life>,
+    /// Which incarnation of this node this is.
+    pub incarnation: Option<Incarnation>,
 }
 
 impl Settings {
@@ -91,7 +91,7 @@ impl Settings {
             versions: VERSIONS,
             arrival_timeout: ARRIVAL_TIMEOUT,
             twin_remembered: TWIN_REMEMBERED,
-            life: None,
+            incarnation: None,
         })
     }
 }
@@ -212,7 +212,7 @@ struct Shared {
     versions: Versions,
     arrival_timeout: Duration,
     twin_remembered: Duration,
-    life: Option<Life>,
+    incarnation: Option<Incarnation>,
     tls: PeerTls,
     inbox: Arc<dyn Inbox>,
     counters: Counters,
@@ -240,8 +240,8 @@ struct Peer {
     out: PerLane<OutLane>,
     inbound: PerLane<InLane>,
     gone: watch::Sender<bool>,
-    lives: Lives,
-    /// Where the life before the one that counts listened.
+    incarnations: Incarnations,
+    /// Where the incarnation before the one that counts listened.
     before: Mutex<Option<SocketAddr>>,
 }
 
@@ -259,7 +259,7 @@ impl Peers {
             versions: settings.versions,
             arrival_timeout: settings.arrival_timeout,
             twin_remembered: settings.twin_remembered,
-            life: settings.life,
+            incarnation: settings.incarnation,
             tls,
             inbox,
             counters: Counters::default(),
@@ -397,7 +397,7 @@ impl Peers {
         self.0.peers.read().get(&node).map(|peer| peer.out.of(dial::TIMED).pings()).unwrap_or_default()
     }
 
-    /// How long ago anything came from a peer, a sign of life among it; none where nothing ever did.
+    /// How long ago anything came from a peer, a sign of incarnation among it; none where nothing ever did.
     #[must_use]
     pub fn heard_ago(&self, node: NodeId) -> Option<Duration> {
         let peers = self.0.peers.read();
@@ -487,7 +487,7 @@ impl Shared {
             out: PerLane::new(|lane| OutLane::new(lane, cuts.is_cut(lane, node))),
             inbound: PerLane::new(|_| InLane::default()),
             gone: watch::Sender::new(false),
-            lives: Lives::default(),
+            incarnations: Incarnations::default(),
             before: Mutex::default(),
         });
         peers.insert(node, Arc::clone(&peer));

@@ -28,7 +28,7 @@ use ringfort_control::group::Group;
 use ringfort_control::lane::RaftLane;
 use ringfort_net::peer::{Inbox, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
-use ringfort_net::wire::hello::Life;
+use ringfort_net::wire::hello::Incarnation;
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;
@@ -53,7 +53,7 @@ use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
 mod copies;
 mod damaged_files;
 mod first;
-mod life;
+mod incarnation;
 #[cfg(test)]
 mod tests;
 mod unused;
@@ -244,12 +244,12 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let birth = recovery::Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
     let (memory, marks) = damaged_files::open_notes(&dir, &identity)?;
     let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
-    let start = life::next_start(&marks);
+    let start = incarnation::next_start(&marks);
     if identity.born {
-        life::note_start(&marks, start);
+        incarnation::note_start(&marks, start);
     }
-    let life = Life { start, draw: rng::nonzero_u64().map_err(io("asking for randomness"))? };
-    let (way, post) = way(&identity_dir, &identity, listener, life)?;
+    let incarnation = Incarnation { start, draw: rng::nonzero_u64().map_err(io("asking for randomness"))? };
+    let (way, post) = way(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(Lanes::new(way.peers.clone()));
     let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
     let opened =
@@ -267,7 +267,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let (store, report) = damaged_files::open_store(&dir, &identity, owner, &group.state(), &memory, &on_poison)?;
     tell("store", &report);
     // The first time the journal's directory has to be empty up to here.
-    begin_life(&marks, start, &store);
+    begin_incarnation(&marks, start, &store);
     // One that joins is handed values that are older than itself.
     let before_ms = last_start_ms.or(identity.joined.then_some(0));
     let clock = WallClock::open(&dir.sub("journal"), before_ms).map_err(io("reading what is known of the clock"))?;
@@ -400,8 +400,8 @@ fn advertised(reached: &Reached) -> Vec<String> {
 }
 
 /// Counts the start; and what was purged cannot come back from the first moment on.
-fn begin_life(marks: &MarksFile, start: u64, store: &DiskStore) {
-    life::note_start(marks, start);
+fn begin_incarnation(marks: &MarksFile, start: u64, store: &DiskStore) {
+    incarnation::note_start(marks, start);
     marks.read(|marks| {
         for (partition, floor) in &marks.floors {
             store.raise_floor(*partition, *floor);
@@ -414,7 +414,7 @@ fn way(
     identity_dir: &Path,
     identity: &Identity,
     listener: Option<Settings>,
-    life: Life,
+    incarnation: Incarnation,
 ) -> Result<(Way, Arc<Post>), NodeOpenError> {
     let (post, gossip) = Post::new();
     let post = Arc::new(post);
@@ -422,7 +422,7 @@ fn way(
     let PeerFiles { authority, certificate, key } = peer::read(identity_dir, identity)?;
     let proof = PeerIdentity { cluster: identity.cluster, node: identity.node, authority, certificate, key };
     let inbox = Arc::clone(&post) as Arc<dyn Inbox>;
-    let started = Peers::start(Settings { life: Some(life), ..listener }, &proof, inbox);
+    let started = Peers::start(Settings { incarnation: Some(incarnation), ..listener }, &proof, inbox);
     let peers = started.map_err(|source| NodeOpenError::Io { doing: "listening to other nodes", source })?;
     Ok((Way { peers: Some(peers), gossip }, post))
 }

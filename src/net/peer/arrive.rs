@@ -21,7 +21,7 @@ use crate::peer::stream::{Ended, Stream};
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{Shared, stream};
 use crate::tls;
-use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{FrameError, Kind, Lane};
 use ringfort_base::id::NodeId;
 use ringfort_base::open_files;
@@ -224,8 +224,8 @@ impl Arrival {
     async fn judge(mut self, shared: &Arc<Shared>, hello: Hello) -> Option<Caller> {
         let (count, reason, text) = match self.find(shared, &hello) {
             Ok(found) => {
-                let life = self.certified.and(shared.life);
-                let answer = Hello { versions: shared.versions, purpose: hello.purpose, life };
+                let incarnation = self.certified.and(shared.incarnation);
+                let answer = Hello { versions: shared.versions, purpose: hello.purpose, incarnation };
                 self.stream.greet(&answer).await.ok()?;
                 return Some(found.caller(shared, self));
             }
@@ -253,18 +253,18 @@ impl Arrival {
                     Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node)))
                 }
                 Some(peer) if peer.out.of(lane).is_cut() => Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned())),
-                Some(peer) => match shared.admit(&peer, hello.life, Met::From(self.from.ip())) {
-                    Ok(()) => Ok(Found::Peer(peer, lane, hello.life)),
-                    Err(text) => Err((Count::EarlierLife, Reason::SameNode, text)),
+                Some(peer) => match shared.admit(&peer, hello.incarnation, Met::From(self.from.ip())) {
+                    Ok(()) => Ok(Found::Peer(peer, lane, hello.incarnation)),
+                    Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
                 },
                 None if let Some(why) = shared.inbox.removed(node) => Err((Count::NotAdmitted, Reason::Removed, why)),
                 None if lane == Lane::Control && shared.inbox.may_speak(node) => match shared.meet(node) {
-                    Some(peer) => Ok(Found::Peer(peer, lane, hello.life)),
+                    Some(peer) => Ok(Found::Peer(peer, lane, hello.incarnation)),
                     None => Err((Count::NotAdmitted, Reason::Busy, "no room for another node".to_owned())),
                 },
                 None => Err((Count::NotAdmitted, Reason::NotAdmitted, not_known(node))),
             },
-            // Says nothing of which life is spoken with, and none is judged by it.
+            // Says nothing of which incarnation is spoken with, and none is judged by it.
             (Some(node), Purpose::CrashSender) => match shared.peer(node) {
                 Some(peer) if peer.out.of(Lane::Bulk).is_cut() => {
                     Err((Count::NotAdmitted, Reason::Busy, "cut".to_owned()))
@@ -298,7 +298,7 @@ fn not_known(node: NodeId) -> String {
 enum Found {
     UnauthenticatedPeer,
     CrashSender(NodeId),
-    Peer(Arc<super::Peer>, Lane, Option<Life>),
+    Peer(Arc<super::Peer>, Lane, Option<Incarnation>),
 }
 
 impl Found {
@@ -308,7 +308,9 @@ impl Found {
                 Caller::UnauthenticatedPeer(UnauthenticatedPeer::new(arrival.stream, arrival.from))
             }
             Self::CrashSender(node) => Caller::CrashSender(CrashSender::new(arrival.stream, node)),
-            Self::Peer(peer, lane, life) => Caller::Peer(Admitted::new(shared, peer, lane, life, arrival)),
+            Self::Peer(peer, lane, incarnation) => {
+                Caller::Peer(Admitted::new(shared, peer, lane, incarnation, arrival))
+            }
         }
     }
 }

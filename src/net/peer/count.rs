@@ -25,8 +25,8 @@ pub enum Count {
     NotAdmitted,
     /// Nodes with this node's number.
     SameNode,
-    /// Connections of a node of which a later life is there.
-    EarlierLife,
+    /// Connections of a node of which a later incarnation is there.
+    EarlierIncarnation,
     /// Dialled addresses where somebody else was.
     WrongNode,
     RefusedByPeer,
@@ -71,7 +71,7 @@ impl Count {
         (Self::VersionRefused, "version_refused"),
         (Self::NotAdmitted, "not_admitted"),
         (Self::SameNode, "same_node"),
-        (Self::EarlierLife, "earlier_life"),
+        (Self::EarlierIncarnation, "earlier_life"),
         (Self::WrongNode, "wrong_node"),
         (Self::RefusedByPeer, "refused_by_peer"),
         (Self::FrameTooLong, "frame_too_long"),

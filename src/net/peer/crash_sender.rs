@@ -112,7 +112,7 @@ async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     body: &[u8],
 ) -> Result<(Kind, Vec<u8>), Ended> {
     stream.reader.trust();
-    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::CrashSender, life: None }).await?;
+    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::CrashSender, incarnation: None }).await?;
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
         stream.say(Kind::Question, 1, body).await?;

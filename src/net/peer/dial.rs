@@ -15,7 +15,7 @@ use crate::peer::trouble::Trouble;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, Peer, Shared, stream};
 use crate::resolve::ResolveError;
-use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal};
 use crate::wire::{Frame, FrameError, Kind, Lane, Silence};
 use crate::{neighbours, resolve, routes, tls};
 use ringfort_base::backoff::Backoff;
@@ -27,7 +27,7 @@ use ringfort_base::{rng, time};
 const PEER_REDIAL_FIRST: Duration = Duration::from_millis(50);
 /// The longest wait: a machine that comes back is found within this, for ever; four such calls a peer cost nothing.
 const PEER_REDIAL_MAX: Duration = Duration::from_secs(2);
-/// How long a connection to a peer may be silent before it is asked for a sign of life.
+/// How long a connection to a peer may be silent before it is asked for a sign of incarnation.
 pub(crate) const PEER_PING_EVERY: Duration = Duration::from_millis(500);
 
 /// The lane whose round trips are timed: what goes over it is small, and nobody's disk is waited for.
@@ -71,7 +71,7 @@ pub(super) enum DialError {
     Ended(#[from] Ended),
     /// Somebody else with its number was started later.
     #[error("{0} is an earlier life of it")]
-    EarlierLife(SocketAddr),
+    EarlierIncarnation(SocketAddr),
     /// A test or a drill says so.
     #[error("cut")]
     Cut,
@@ -87,7 +87,7 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
             () = shared.is_left_by(&peer) => break,
         };
         match dialled {
-            Ok((stream, life, address)) => {
+            Ok((stream, incarnation, address)) => {
                 out.up(address);
                 shared.counters.add(Count::Connected);
                 shared.changed();
@@ -95,7 +95,7 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
                 let began = time::mono();
                 let ended = tokio::select! {
                     ended = converse(&shared, &peer, lane, stream) => ended,
-                    () = peer.lives.end(life) => Ended::Replaced,
+                    () = peer.incarnations.end(incarnation) => Ended::Replaced,
                 };
                 shared.count_end(&ended);
                 if matches!(ended, Ended::Unneeded) {
@@ -127,7 +127,7 @@ pub(super) async fn keep(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) {
     shared.changed();
 }
 
-type Dialled = (Stream<TlsStream<TcpStream>>, Option<Life>, SocketAddr);
+type Dialled = (Stream<TlsStream<TcpStream>>, Option<Incarnation>, SocketAddr);
 
 /// The first address of a peer where it is, and wants to speak.
 async fn dial(shared: &Shared, peer: &Peer, lane: Lane) -> Result<Dialled, DialError> {
@@ -173,7 +173,7 @@ async fn dial_at(shared: &Shared, peer: &Peer, lane: Lane, text: &str) -> Result
             None => Err(late(neighbours::is_unassigned(address.ip()), routes::interface_to(address.ip()))),
         };
         match connected {
-            Ok((stream, life)) => return Ok((stream, life, address)),
+            Ok((stream, incarnation)) => return Ok((stream, incarnation, address)),
             Err(error) => last = error,
         }
     }
@@ -191,7 +191,7 @@ async fn introduce(
     lane: Lane,
     tcp: TcpStream,
     address: SocketAddr,
-) -> Result<(Stream<TlsStream<TcpStream>>, Option<Life>), DialError> {
+) -> Result<(Stream<TlsStream<TcpStream>>, Option<Incarnation>), DialError> {
     let failed = |source| DialError::Connect { address, source };
     stream::tune(&tcp).map_err(failed)?;
     let shaken = shared.tls.dial(tcp, peer.node).await.map_err(|error| match tls::other_node(&error) {
@@ -203,7 +203,7 @@ async fn introduce(
         None => failed(error),
     });
     let mut stream = Stream::new(shaken?);
-    let hello = Hello { versions: shared.versions, purpose: Purpose::Lane(lane), life: shared.life };
+    let hello = Hello { versions: shared.versions, purpose: Purpose::Lane(lane), incarnation: shared.incarnation };
     stream.greet(&hello).await?;
     let frame = stream.reader.next().await?;
     match frame.kind {
@@ -228,15 +228,15 @@ async fn introduce(
     if theirs.purpose != hello.purpose || shared.versions.agree(&theirs.versions).is_err() {
         return Err(DialError::Ended(Ended::Frame(FrameError::Hello)));
     }
-    if shared.admit(peer, theirs.life, Met::At(address)).is_err() {
-        shared.counters.add(Count::EarlierLife);
-        return Err(DialError::EarlierLife(address));
+    if shared.admit(peer, theirs.incarnation, Met::At(address)).is_err() {
+        shared.counters.add(Count::EarlierIncarnation);
+        return Err(DialError::EarlierIncarnation(address));
     }
     stream.reader.trust();
-    Ok((stream, theirs.life))
+    Ok((stream, theirs.incarnation))
 }
 
-/// A connection's life.
+/// A connection's incarnation.
 async fn converse(shared: &Shared, peer: &Peer, lane: Lane, stream: Stream<TlsStream<TcpStream>>) -> Ended {
     let out = peer.out.of(lane);
     let Stream { mut reader, mut writer } = stream;
@@ -298,7 +298,7 @@ fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> 
     Ok(())
 }
 
-/// Asks for signs of life, on a lane that is timed also where there are others; ends where none came for too long.
+/// Asks for signs of incarnation, on a lane that is timed also where there are others; ends where none came for too long.
 async fn beat(out: &OutLane, timed: bool) {
     let mut silent = Duration::ZERO;
     while silent < PEER_SILENCE_MAX {

@@ -109,7 +109,7 @@ pub async fn identify(address: &str, authority_sha256: [u8; 32], within: Duratio
         let node = tls::node_of(&shaken);
         // Who says nothing at all is counted as a stranger there.
         let mut stream = Stream::new(shaken);
-        if stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, life: None }).await.is_ok() {
+        if stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, incarnation: None }).await.is_ok() {
             let _anything = stream.reader.next().await;
         }
         stream.close().await;
@@ -161,7 +161,7 @@ async fn converse<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
     stream: &mut Stream<S>,
     body: &[u8],
 ) -> Result<(Kind, Vec<u8>), Ended> {
-    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, life: None }).await?;
+    stream.greet(&Hello { versions: VERSIONS, purpose: Purpose::Join, incarnation: None }).await?;
     let mut frame = stream.reader.next().await?;
     if frame.kind == Kind::Hello {
         stream.say(Kind::Question, 1, body).await?;

@@ -142,7 +142,7 @@ impl OutLane {
         Ok((id, answer, dropped))
     }
 
-    /// Asks for a sign of life, unless something waits already. Whether it did.
+    /// Asks for a sign of incarnation, unless something waits already. Whether it did.
     pub(super) fn ping(&self) -> bool {
         let mut state = self.state();
         let ping = Ready::new(Kind::Ping, 0, b"").filter(|_| state.waiting.is_empty());
@@ -150,7 +150,7 @@ impl OutLane {
         ping.is_some_and(|ping| self.put(&mut state, &ping).is_ok())
     }
 
-    /// Asks for a sign of life also where there are others, to see how long it takes.
+    /// Asks for a sign of incarnation also where there are others, to see how long it takes.
     pub(super) fn time_a_round_trip(&self) {
         // Noted before it can be answered.
         let mut round_trips = self.round_trips();
@@ -159,7 +159,7 @@ impl OutLane {
         }
     }
 
-    /// A sign of life that was asked for came.
+    /// A sign of incarnation that was asked for came.
     pub(super) fn ponged(&self) {
         self.round_trips().answered(time::mono());
     }

@@ -17,7 +17,7 @@ use crate::peer::stream::{Ended, LastReceived, Queue, Reader, Stream};
 use crate::peer::waiting::Waiting;
 use crate::peer::{LaneState, Peer, Shared, stream};
 use crate::task;
-use crate::wire::hello::Life;
+use crate::wire::hello::Incarnation;
 use crate::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
@@ -127,13 +127,19 @@ impl Queue for Arc<Connection> {
 pub(super) struct Admitted {
     peer: Arc<Peer>,
     lane: Lane,
-    life: Option<Life>,
+    incarnation: Option<Incarnation>,
     stream: Incoming,
     connection: Arc<Connection>,
 }
 
 impl Admitted {
-    pub(super) fn new(shared: &Shared, peer: Arc<Peer>, lane: Lane, life: Option<Life>, arrival: Arrival) -> Self {
+    pub(super) fn new(
+        shared: &Shared,
+        peer: Arc<Peer>,
+        lane: Lane,
+        incarnation: Option<Incarnation>,
+        arrival: Arrival,
+    ) -> Self {
         let Arrival { mut stream, from, certified: _ } = arrival;
         stream.reader.trust();
         let connection = Arc::new(Connection::new(from.ip()));
@@ -147,16 +153,16 @@ impl Admitted {
         if peer.out.of(lane).seen().link == LaneState::Down {
             peer.out.of(lane).redial.notify_one();
         }
-        Self { peer, lane, life, stream, connection }
+        Self { peer, lane, incarnation, stream, connection }
     }
 
     /// Takes what comes until the connection ends.
     pub(super) async fn serve(self, shared: &Arc<Shared>) {
-        let Self { peer, lane, life, stream, connection } = self;
+        let Self { peer, lane, incarnation, stream, connection } = self;
         let ended = tokio::select! {
             ended = converse(shared, &peer, lane, stream, &connection) => ended,
             // What it was asked is not to be answered any more: somebody else has its number.
-            () = peer.lives.end(life) => Ended::Replaced,
+            () = peer.incarnations.end(incarnation) => Ended::Replaced,
         };
         shared.count_end(&ended);
         tracing::debug!(node = %peer.node, lane = lane.name(), %ended, "a connection of a peer ended");
@@ -169,7 +175,7 @@ impl Admitted {
     }
 }
 
-/// A connection's life.
+/// A connection's incarnation.
 async fn converse(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
@@ -200,7 +206,7 @@ async fn converse(
     ended
 }
 
-/// Ends where a peer gave no sign of life for longer than it would itself put up with.
+/// Ends where a peer gave no sign of incarnation for longer than it would itself put up with.
 async fn fall_silent(heard: &LastReceived) {
     let max = 2 * PEER_SILENCE_MAX;
     loop {

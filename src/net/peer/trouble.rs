@@ -57,7 +57,7 @@ impl From<&DialError> for Trouble {
             DialError::NoAddress
             | DialError::Refused(_)
             | DialError::Ended(_)
-            | DialError::EarlierLife(_)
+            | DialError::EarlierIncarnation(_)
             | DialError::Cut => Kind::Other,
         };
         Self { kind, text: error.to_string() }

@@ -1,4 +1,4 @@
-//! Twins are two machines with one node id. This file admits the one that `lives` chooses, refuses the other, and records for
+//! Twins are two machines with one node id. This file admits the one that `incarnations` chooses, refuses the other, and records for
 //! operators where both are.
 
 use std::fmt;
@@ -8,7 +8,7 @@ use parking_lot::MutexGuard;
 
 use crate::peer::{Peer, Shared};
 use crate::wire::Lane;
-use crate::wire::hello::Life;
+use crate::wire::hello::Incarnation;
 use ringfort_base::id::NodeId;
 
 /// Where a machine was met.
@@ -56,13 +56,13 @@ pub enum DuplicateNode {
 }
 
 impl Shared {
-    /// Whether this life of a peer, which was met there, is the one to speak with; where not, there are two of it. In words
+    /// Whether this incarnation of a peer, which was met there, is the one to speak with; where not, there are two of it. In words
     /// for the one that is refused.
-    pub(super) fn admit(&self, peer: &Peer, life: Option<Life>, there: Met) -> Result<(), String> {
-        let (listens, counted) = (peer.listens_at(), peer.lives.counts());
+    pub(super) fn admit(&self, peer: &Peer, incarnation: Option<Incarnation>, there: Met) -> Result<(), String> {
+        let (listens, counted) = (peer.listens_at(), peer.incarnations.counts());
         let is_silent = || peer.last_heard().is_none_or(|heard| heard.elapsed() >= self.twin_remembered);
-        if peer.lives.admit(life, is_silent) {
-            if counted.is_some_and(|counted| Some(counted) != life) && listens.is_some() {
+        if peer.incarnations.admit(incarnation, is_silent) {
+            if counted.is_some_and(|counted| Some(counted) != incarnation) && listens.is_some() {
                 *peer.before() = listens;
             }
             return Ok(());
@@ -78,7 +78,7 @@ impl Shared {
 }
 
 impl Peer {
-    /// Where the life before the one that counts listened.
+    /// Where the incarnation before the one that counts listened.
     fn before(&self) -> MutexGuard<'_, Option<SocketAddr>> {
         self.before.lock()
     }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! Hello    0 u16 lowest version   2 u16 highest   4 u64 features asked for   12 u64 features had   20 u8 purpose
-//!          21 u64 starts   29 u64 random: which life of the node; left out by a machine that is none yet
+//!          21 u64 starts   29 u64 random: which incarnation of the node; left out by a machine that is none yet
 //! Refusal  0 u16 lowest version   2 u16 highest   4 u64 features had         12 u8 reason          13 text
 //! ```
 
@@ -26,10 +26,10 @@ pub struct Versions {
 /// This release.
 pub const VERSIONS: Versions = Versions { lowest: 1, highest: 1, features: 0, required: 0 };
 
-/// One life of a node. Of two that show one number the one that was started later counts, and of equals either, but the same
+/// One incarnation of a node. Of two that show one number the one that was started later counts, and of equals either, but the same
 /// one for everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Life {
+pub struct Incarnation {
     /// Higher than at every start before, as its directory remembers.
     pub start: u64,
     pub draw: u64,
@@ -42,7 +42,7 @@ pub enum Purpose {
     Join,
     /// A lane of an admitted node.
     Lane(Lane),
-    /// A process of an admitted node that brings a report of how another process of it ended. No lane, and of no life.
+    /// A process of an admitted node that brings a report of how another process of it ended. No lane, and of no incarnation.
     CrashSender,
     /// Something that a later release knows.
     Other,
@@ -54,8 +54,8 @@ pub struct Hello {
     pub versions: Versions,
     /// What it wants; repeated in the answer.
     pub purpose: Purpose,
-    /// Of which life who says so is.
-    pub life: Option<Life>,
+    /// Of which incarnation who says so is.
+    pub incarnation: Option<Incarnation>,
 }
 
 /// Why a connection is refused.
@@ -135,7 +135,7 @@ impl Hello {
         body.extend(required.to_le_bytes());
         body.extend(features.to_le_bytes());
         body.push(self.purpose.code());
-        if let Some(Life { start, draw }) = self.life {
+        if let Some(Incarnation { start, draw }) = self.incarnation {
             body.extend(start.to_le_bytes());
             body.extend(draw.to_le_bytes());
         }
@@ -156,9 +156,9 @@ impl Hello {
         };
         let [purpose] = take(&mut rest)?;
         let (start, draw) = (take(&mut rest).ok(), take(&mut rest).ok());
-        let life = start.zip(draw).map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
-        let life = life.map(|(start, draw)| Life { start, draw });
-        Ok(Self { versions, purpose: Purpose::from_code(purpose), life })
+        let incarnation = start.zip(draw).map(|(start, draw)| (u64::from_le_bytes(start), u64::from_le_bytes(draw)));
+        let incarnation = incarnation.map(|(start, draw)| Incarnation { start, draw });
+        Ok(Self { versions, purpose: Purpose::from_code(purpose), incarnation })
     }
 }
 

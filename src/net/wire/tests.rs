@@ -4,7 +4,7 @@ use proptest::prelude::any;
 use proptest::proptest;
 
 use crate::wire::decode::Decoder;
-use crate::wire::hello::{Hello, Life, Purpose, Reason, Refusal, Versions};
+use crate::wire::hello::{Hello, Incarnation, Purpose, Reason, Refusal, Versions};
 use crate::wire::{BODY_BYTES_MAX, Frame, FrameError, Kind, Lane, Piece, SHORT_HEAD, Silence, encode, first_len};
 use ringfort_base::limits::{FRAME_STEP_BYTES, GUEST_FRAME_BYTES_MAX, PEER_FRAME_BYTES_MAX, PEER_MESSAGE_BYTES_MAX};
 
@@ -37,10 +37,10 @@ fn frames_are_these_bytes() {
     let question = encode(Kind::Question, 0x0102, b"put").unwrap();
     assert_eq!(question, [17, 0, 0, 0, 1, 4, 2, 1, 0, 0, 0, 0, 0, 0, 121, 117, 165, 126, b'p', b'u', b't']);
     let versions = Versions { lowest: 1, highest: 2, features: 5, required: 4 };
-    let hello = Hello { versions, purpose: Purpose::Lane(Lane::Requests), life: None };
+    let hello = Hello { versions, purpose: Purpose::Lane(Lane::Requests), incarnation: None };
     let bytes = [1, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0, 3];
     assert_eq!(hello.encode(), bytes);
-    let alive = Hello { life: Some(Life { start: 7, draw: 0x0102 }), ..hello };
+    let alive = Hello { incarnation: Some(Incarnation { start: 7, draw: 0x0102 }), ..hello };
     assert_eq!(alive.encode(), [&bytes[..], &[7, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]].concat());
     let refusal = Refusal { versions, reason: Reason::Versions, text: "no".to_owned() };
     assert_eq!(refusal.encode(), [1, 0, 2, 0, 5, 0, 0, 0, 0, 0, 0, 0, 1, b'n', b'o']);
@@ -157,13 +157,13 @@ fn the_first_words_come_out_as_they_went_in_whatever_follows_them() {
     let versions = Versions { lowest: 3, highest: 9, features: 6, required: 2 };
     let purposes = Lane::ALL.map(Purpose::Lane);
     for purpose in purposes.into_iter().chain([Purpose::Join, Purpose::Other]) {
-        for life in [None, Some(Life { start: 3, draw: u64::MAX })] {
-            let hello = Hello { versions, purpose, life };
+        for incarnation in [None, Some(Incarnation { start: 3, draw: u64::MAX })] {
+            let hello = Hello { versions, purpose, incarnation };
             let later = [hello.encode().as_slice(), b"later"].concat();
             assert_eq!((Hello::decode(&hello.encode()), Hello::decode(&later)), (Ok(hello), Ok(hello)));
         }
     }
-    let hello = Hello { versions, purpose: Purpose::Join, life: None }.encode();
+    let hello = Hello { versions, purpose: Purpose::Join, incarnation: None }.encode();
     for len in 0..hello.len() {
         assert_eq!(Hello::decode(&hello[..len]), Err(FrameError::Hello));
     }

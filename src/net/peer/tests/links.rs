@@ -7,7 +7,7 @@ use crate::peer::count::Count;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, NotSent, Settings};
 use crate::wire::Lane;
-use crate::wire::hello::Life;
+use crate::wire::hello::Incarnation;
 
 #[tokio::test]
 async fn a_peer_that_starts_again_on_its_port_is_found_again() {
@@ -139,7 +139,7 @@ async fn a_node_known_while_all_is_cut_is_reached_after() {
 async fn a_connection_lives_through_quiet() {
     let (one, two) = pair().await;
     let before = one.peers.links()[0].last_heard.unwrap();
-    // More signs of life than fit before silence would end it.
+    // More signs of incarnation than fit before silence would end it.
     let enough = before + ringfort_base::limits::PEER_SILENCE_MAX + crate::peer::dial::PEER_PING_EVERY;
     eventually("it is heard of", || one.peers.links()[0].last_heard.unwrap() > enough).await;
     assert_eq!((one.count(Count::Connected), one.count(Count::FellSilent)), (4, 0));
@@ -170,15 +170,15 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let bind = || Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let remembered = Duration::from_secs(1);
     let one = Node::start_with(&authority.node(1), Settings { twin_remembered: remembered, ..bind() });
-    let life = |start, draw| Settings { life: Some(Life { start, draw }), ..bind() };
-    let two = Node::start_with(&authority.node(2), life(7, 5));
+    let incarnation = |start, draw| Settings { incarnation: Some(Incarnation { start, draw }), ..bind() };
+    let two = Node::start_with(&authority.node(2), incarnation(7, 5));
     one.know(&two);
     two.know(&one);
     one.all_up(&two).await;
     two.all_up(&one).await;
 
     // Started as often, from the same directory: either may win, but the same one everywhere.
-    let earlier = Node::start_with(&authority.node(2), life(7, 4));
+    let earlier = Node::start_with(&authority.node(2), incarnation(7, 4));
     earlier.know(&one);
     eventually("it is told of at both", || {
         let told = |node: &Node| !node.inbox.twins.lock().is_empty();
@@ -191,7 +191,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let place = two.place();
     let fenced = |twin: &DuplicateNode| matches!(twin, DuplicateNode::Fenced { by, why } if *by == one.id && why.contains(&place));
     assert!(earlier.inbox.twins.lock().iter().all(fenced), "{:?}", earlier.inbox.twins);
-    assert!(one.count(Count::EarlierLife) > 0 && earlier.count(Count::RefusedByPeer) > 0);
+    assert!(one.count(Count::EarlierIncarnation) > 0 && earlier.count(Count::RefusedByPeer) > 0);
     assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
     earlier.peers.close().await;
@@ -199,7 +199,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     // Started later: whatever the first one still has ends, both ways.
     let asked = two.peers.call(one.id, Lane::Requests, b"wait", PATIENCE);
     one.asked(1).await;
-    let later = Node::start_with(&authority.node(2), life(8, 1));
+    let later = Node::start_with(&authority.node(2), incarnation(8, 1));
     later.know(&one);
     later.all_up(&one).await;
     assert_eq!(asked.await, Err(CallError::Lost));

@@ -124,7 +124,7 @@ fn hello(purpose: Purpose) -> Vec<u8> {
 }
 
 fn hello_of(versions: Versions, purpose: Purpose) -> Vec<u8> {
-    wire::encode(Kind::Hello, 0, &Hello { versions, purpose, life: None }.encode()).unwrap()
+    wire::encode(Kind::Hello, 0, &Hello { versions, purpose, incarnation: None }.encode()).unwrap()
 }
 
 fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {

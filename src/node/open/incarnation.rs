@@ -4,7 +4,7 @@ use ringfort_base::time;
 use ringfort_store::marks::MarksFile;
 
 /// Each start is higher than all before, also in a directory that was put back from a copy, as long as the clock was not:
-/// else the others take it for the copy that it is, and it has to wait until they have forgotten the life of before. In
+/// else the others take it for the copy that it is, and it has to wait until they have forgotten the incarnation of before. In
 /// milliseconds, because who is left of two starts soon after the other.
 pub(super) fn next_start(marks: &MarksFile) -> u64 {
     let counted = marks.read(|marks| marks.starts).saturating_add(1);
