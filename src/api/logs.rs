@@ -18,8 +18,8 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Endpoint, Routes};
 use crate::schema;
-use ringfort_base::limits::BOOK_PAGE_LINES_MAX;
 use ringfort_base::limits::LOG_PAGE_LINES;
+use ringfort_base::limits::LOG_PAGE_LINES_MAX;
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery};
 use ringfort_http::problem::Problem;
@@ -195,7 +195,7 @@ pub async fn set_level(
 
 fn describe_logs() -> Described {
     let searched = || describe::text(LOG_SEARCH_BYTES_MAX);
-    let limit = json!({ "type": "integer", "minimum": 1, "maximum": BOOK_PAGE_LINES_MAX });
+    let limit = json!({ "type": "integer", "minimum": 1, "maximum": LOG_PAGE_LINES_MAX });
     let cursor = "019ac2d56b000001.3.17";
     let parameters = vec![
         describe::query("node", "Of this node, by number or name [default: all]", describe::text(64), "2"),

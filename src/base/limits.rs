@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 mod access;
-mod books;
 mod control;
 mod crashes;
 mod files;
 mod http;
+mod logs;
 mod members;
 mod peers;
 mod repair;
@@ -16,11 +16,11 @@ mod store;
 mod tasks;
 
 pub use access::*;
-pub use books::*;
 pub use control::*;
 pub use crashes::*;
 pub use files::*;
 pub use http::*;
+pub use logs::*;
 pub use members::*;
 pub use peers::*;
 pub use repair::*;

@@ -1,4 +1,4 @@
-//! The black box keeps a node's logbooks on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
+//! The black box keeps a node's logs on other machines (Armstrong: "N streams to N+1"). Each node sends new lines
 //! to the next two nodes of the committed layout, preferring other zones. They store them under
 //! `blackbox/peers/NODE/BOOK`. Sending resumes behind the receiver's last line. New lines go out at once, and
 //! an idle machine still sends its figures.
@@ -23,7 +23,7 @@ use crate::logs::Logs;
 use crate::timeline::TIMELINE_DIR;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_SEGMENT_BYTES, BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX};
+use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX, LOG_AHEAD_MS_MAX, LOG_SEGMENT_BYTES};
 use ringfort_base::time;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
@@ -40,38 +40,38 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::logbook::read::{Everything, ReadFrom, Reader, Want};
-use ringfort_store::logbook::{Bounds, Writer};
+use ringfort_store::log_file::read::{Everything, ReadFrom, Reader, Want};
+use ringfort_store::log_file::{Bounds, Writer};
 use ringfort_store::partition::open::DiskStore;
 
 /// Bytes of the log in the box of one watched node: hundreds of thousands of lines.
 const BOX_LOG_BYTES_MAX: u64 = 31 * 1024 * 1024;
-/// Bytes of the indexes in the box of one watched node, far above what those books need.
+/// Bytes of the indexes in the box of one watched node, far above what those logs need.
 const BOX_INDEX_BYTES_MAX: u64 = 1024 * 1024;
-/// Bytes of each other book in the box of one watched node.
+/// Bytes of each other log in the box of one watched node.
 const BOX_OTHER_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Nodes that keep the books of one.
+/// Nodes that keep the logs of one.
 const WATCHERS: usize = 2;
-/// Bytes of a book that are sent to one who keeps it at a time, once in [`BOX_EVERY`].
+/// Bytes of a log that are sent to one who keeps it at a time, once in [`BOX_EVERY`].
 const BOX_PAGE_BYTES_MAX: usize = 256 * 1024;
 /// Between two times: what was logged before a sudden death reaches others unless it is of this last moment.
 const BOX_EVERY: Duration = Duration::from_millis(500);
-/// Bytes of a book that are sent to one who begins to keep it, or fell far behind: the last minutes, not all weeks.
+/// Bytes of a log that are sent to one who begins to keep it, or fell far behind: the last minutes, not all weeks.
 const BOX_TAIL_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// How long one who did not take lines is left alone.
 const BOX_AGAIN: Duration = Duration::from_secs(5);
 /// Lines that are taken from another node at a time.
 const BOX_LINES_MAX: usize = 4096;
 
-/// Where books are, under the data directory.
+/// Where logs are, under the data directory.
 pub const DIR: &str = "blackbox";
-/// Where other nodes' books are, under `blackbox`.
+/// Where other nodes' logs are, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 
-/// Books that are sent; each is a directory under `blackbox`, whose lines begin as those of a log do.
-pub(super) const BOOKS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
+/// Logs that are sent; each is a directory under `blackbox`, whose lines begin as those of a log do.
+pub(super) const LOGS: [&str; 3] = [logs::LOG_DIR, TIMELINE_DIR, figures::FIGURES_DIR];
 
-// All that is kept of one node: its books, their indexes, its crash reports.
+// All that is kept of one node: its logs, their indexes, its crash reports.
 const _: () = assert!(
     BOX_LOG_BYTES_MAX + 2 * BOX_OTHER_BYTES_MAX + BOX_INDEX_BYTES_MAX + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX
 );
@@ -82,7 +82,7 @@ struct Open {
     last: Option<u64>,
 }
 
-/// How far one who keeps a book has come.
+/// How far one who keeps a log has come.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
     /// Where to read on here; none before it was asked.
@@ -127,7 +127,7 @@ impl BlackBox {
         }
     }
 
-    /// Sends the tails of this node's books to those who keep them, until the node stops.
+    /// Sends the tails of this node's logs to those who keep them, until the node stops.
     pub async fn run(self: Arc<Self>) {
         let Some(logs) = self.logs().cloned() else { return };
         let (mut written, mut moved, mut filled) = (logs.written(), self.control.moved(), self.filled.subscribe());
@@ -140,9 +140,9 @@ impl BlackBox {
             far.retain(|(node, _), _| watchers.contains(node));
             let mut all_sent = true;
             for watcher in watchers.iter().filter(|_| !spare::skips_blackbox()) {
-                for book in BOOKS {
-                    let progress = far.entry((*watcher, book)).or_default();
-                    all_sent &= self.send_tail(*watcher, book, progress).await;
+                for log in LOGS {
+                    let progress = far.entry((*watcher, log)).or_default();
+                    all_sent &= self.send_tail(*watcher, log, progress).await;
                 }
             }
             let rest = async {
@@ -163,12 +163,12 @@ impl BlackBox {
         }
     }
 
-    /// Sends what is next; whether the other one has all of the book then.
-    async fn send_tail(&self, to: NodeId, book: &'static str, progress: &mut Progress) -> bool {
+    /// Sends what is next; whether the other one has all of the log then.
+    async fn send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> bool {
         if progress.not_before.is_some_and(|not_before| time::mono() < not_before) {
             return false;
         }
-        let sent = self.try_send_tail(to, book, progress).await;
+        let sent = self.try_send_tail(to, log, progress).await;
         progress.not_before = sent.is_none().then(|| time::mono() + BOX_AGAIN);
         if sent.is_none() {
             // It may be another one by then, or have lost what it had.
@@ -177,16 +177,16 @@ impl BlackBox {
         sent.unwrap_or(false)
     }
 
-    /// `None` where the other one did not answer or refused, or the own book cannot be read.
-    async fn try_send_tail(&self, to: NodeId, book: &'static str, progress: &mut Progress) -> Option<bool> {
-        let reader = logs::reader(self.blackbox_dir().join(book));
+    /// `None` where the other one did not answer or refused, or the own log cannot be read.
+    async fn try_send_tail(&self, to: NodeId, log: &'static str, progress: &mut Progress) -> Option<bool> {
+        let reader = logs::reader(self.blackbox_dir().join(log));
         if reader.bytes().ok()? == 0 {
             return Some(true);
         }
         let (position, mut known) = (progress.position, None);
         if position.is_none() {
-            let Ok(DiagnosisResponse::BookEnd(end)) =
-                self.cluster.diagnose(to, &DiagnosisRequest::BookEnd { book: book.to_owned() }, ASK_WITHIN).await
+            let Ok(DiagnosisResponse::LogEnd(end)) =
+                self.cluster.diagnose(to, &DiagnosisRequest::LogEnd { log: log.to_owned() }, ASK_WITHIN).await
             else {
                 return None;
             };
@@ -200,9 +200,9 @@ impl BlackBox {
         });
         let Tail { lines, next, ended } = read.await.ok()?;
         if !lines.is_empty() {
-            let Ok(DiagnosisResponse::BookEnd(_)) = self
+            let Ok(DiagnosisResponse::LogEnd(_)) = self
                 .cluster
-                .diagnose(to, &DiagnosisRequest::KeepLines { book: book.to_owned(), lines }, ASK_WITHIN)
+                .diagnose(to, &DiagnosisRequest::KeepLines { log: log.to_owned(), lines }, ASK_WITHIN)
                 .await
             else {
                 return None;
@@ -212,7 +212,7 @@ impl BlackBox {
         Some(ended)
     }
 
-    /// There is something new in a book beside the log.
+    /// There is something new in a log beside the log.
     pub(crate) fn fill_box(&self) {
         self.filled.send_modify(|times| *times += 1);
     }
@@ -221,18 +221,18 @@ impl BlackBox {
         self.disk.dir().join(DIR)
     }
 
-    /// Where a book of another node is kept here.
-    pub(crate) fn box_of(&self, node: NodeId, book: &str) -> PathBuf {
-        self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(book)
+    /// Where a log of another node is kept here.
+    pub(crate) fn box_of(&self, node: NodeId, log: &str) -> PathBuf {
+        self.blackbox_dir().join(PEERS_DIR).join(node.to_string()).join(log)
     }
 
-    /// How far a book of a node is kept here.
-    pub async fn box_end(&self, from: NodeId, book: String) -> DiagnosisResponse {
-        self.with_box(from, book, |open| DiagnosisResponse::BookEnd(open.last)).await
+    /// How far a log of a node is kept here.
+    pub async fn box_end(&self, from: NodeId, log: String) -> DiagnosisResponse {
+        self.with_box(from, log, |open| DiagnosisResponse::LogEnd(open.last)).await
     }
 
     /// Keeps lines of another node.
-    pub async fn keep_lines(&self, from: NodeId, book: String, lines: Vec<Blob>) -> DiagnosisResponse {
+    pub async fn keep_lines(&self, from: NodeId, log: String, lines: Vec<Blob>) -> DiagnosisResponse {
         if lines.len() > BOX_LINES_MAX || self.disk.check_space().is_err() {
             return DiagnosisResponse::Refused("there is no room for lines of others now".to_owned());
         }
@@ -252,34 +252,34 @@ impl BlackBox {
                 open.last = Some(mark.stamp);
             }
             match open.writer.flush() {
-                Ok(()) => DiagnosisResponse::BookEnd(open.last),
+                Ok(()) => DiagnosisResponse::LogEnd(open.last),
                 Err(_full) => DiagnosisResponse::Refused("lines of another node could not be written".to_owned()),
             }
         };
-        self.with_box(from, book, append).await
+        self.with_box(from, log, append).await
     }
 
     /// Does something with the box of another node; opens it where it is not.
     async fn with_box(
         &self,
         of: NodeId,
-        book: String,
+        log: String,
         work: impl FnOnce(&mut Open) -> DiagnosisResponse + Send + 'static,
     ) -> DiagnosisResponse {
-        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
-        let (boxes, dir, peers) = (Arc::clone(&self.open), self.box_of(of, book), self.blackbox_dir().join(PEERS_DIR));
+        let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
+        let (boxes, dir, peers) = (Arc::clone(&self.open), self.box_of(of, log), self.blackbox_dir().join(PEERS_DIR));
         let done = worker::block("keeping lines of another node", move || {
             let mut boxes = boxes.lock();
-            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, book)) {
+            if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((of, log)) {
                 let opened =
-                    open(&dir, book).map_err(|source| NodeError::Io { doing: "opening a black box", source })?;
+                    open(&dir, log).map_err(|source| NodeError::Io { doing: "opening a black box", source })?;
                 vacant.insert(opened);
                 // More than there can be: the oldest one goes.
                 if let Some(gone) = make_room(&peers, of) {
                     boxes.retain(|(node, _), _| *node != gone);
                 }
             }
-            Ok(boxes.get_mut(&(of, book)).map_or(DiagnosisResponse::Nothing, work))
+            Ok(boxes.get_mut(&(of, log)).map_or(DiagnosisResponse::Nothing, work))
         });
         done.await.unwrap_or(DiagnosisResponse::Nothing)
     }
@@ -308,7 +308,7 @@ fn follows(stamp: u64, last: u64) -> bool {
     stamp > last || Stamp(last - stamp).ms() >= LOG_AHEAD_MS_MAX
 }
 
-/// Where to go on for a box that ends with this stamp. Only positions give the order of a book: a wrong clock upsets the stamps.
+/// Where to go on for a box that ends with this stamp. Only positions give the order of a log: a wrong clock upsets the stamps.
 fn position_behind(reader: &Reader, known: Option<u64>) -> io::Result<u64> {
     let Some(known) = known else { return Ok(0) };
     // That very line, or the one before it if a power cut took it.
@@ -329,9 +329,9 @@ fn tail(reader: &Reader, position: u64) -> io::Result<Tail> {
     Ok(Tail { lines, next: page.next, ended: page.ended })
 }
 
-fn open(dir: &Path, book: &str) -> io::Result<Open> {
-    let total_bytes = if book == logs::LOG_DIR { BOX_LOG_BYTES_MAX } else { BOX_OTHER_BYTES_MAX };
-    let bounds = Bounds { segment_bytes: BOOK_SEGMENT_BYTES.min(total_bytes / 4), total_bytes };
+fn open(dir: &Path, log: &str) -> io::Result<Open> {
+    let total_bytes = if log == logs::LOG_DIR { BOX_LOG_BYTES_MAX } else { BOX_OTHER_BYTES_MAX };
+    let bounds = Bounds { segment_bytes: LOG_SEGMENT_BYTES.min(total_bytes / 4), total_bytes };
     let writer = Writer::open(dir, bounds, logs::read_mark)?;
     let last = writer.reader().tail(1)?.first().map(|line| line.mark.stamp);
     Ok(Open { writer, last })
@@ -340,7 +340,7 @@ fn open(dir: &Path, book: &str) -> io::Result<Open> {
 /// Removes the box that was written to longest ago, where there are too many. Whose it was.
 fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
     let written = |dir: &Path| {
-        let files = BOOKS.iter().filter_map(|book| std::fs::read_dir(dir.join(book)).ok()).flatten().flatten();
+        let files = LOGS.iter().filter_map(|log| std::fs::read_dir(dir.join(log)).ok()).flatten().flatten();
         files.filter_map(|file| file.metadata().ok()?.modified().ok()).max()
     };
     let mut boxes: Vec<_> = std::fs::read_dir(peers)
@@ -360,7 +360,7 @@ fn make_room(peers: &Path, but: NodeId) -> Option<NodeId> {
     Some(oldest)
 }
 
-/// Who keeps the books of a node: the next two that own something, those of other zones first.
+/// Who keeps the logs of a node: the next two that own something, those of other zones first.
 pub(super) fn watchers(me: NodeId, state: &State) -> Vec<NodeId> {
     let owns = |node: &NodeId| state.layout.lists(*node);
     let members = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn a_tail_goes_on_behind_what_the_other_one_has() {
         let dir = tempfile::tempdir().unwrap();
-        let mut book = open(&dir.path().join("log"), "log").unwrap();
+        let mut log = open(&dir.path().join("log"), "log").unwrap();
         for n in 1..=20_000 {
             let record = Record {
                 stamp: Stamp(n),
@@ -421,10 +421,10 @@ mod tests {
                 spans: Vec::new(),
             };
             let line = record.encode();
-            book.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
+            log.writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
         }
-        book.writer.flush().unwrap();
-        let reader = book.writer.reader();
+        log.writer.flush().unwrap();
+        let reader = log.writer.reader();
         let (mut position, mut got, mut begun) = (0, 0, None);
         let known = loop {
             let tail = tail(&reader, position).unwrap();
@@ -445,13 +445,13 @@ mod tests {
     fn what_is_kept_of_one_node_has_a_bound_however_much_it_says() {
         let dir = tempfile::tempdir().unwrap();
         let mut kept = 0;
-        for (book, said, bound) in
+        for (log, said, bound) in
             [("log", 36 << 20, 31 << 20), ("timeline", 9 << 20, 8 << 20), ("figures", 9 << 20, 8 << 20)]
         {
-            let mut open = open(&dir.path().join(book), book).unwrap();
+            let mut open = open(&dir.path().join(log), log).unwrap();
             let (mut n, mut bytes) = (0, 0_u64);
             let of_book = || -> u64 {
-                let files = std::fs::read_dir(dir.path().join(book)).unwrap();
+                let files = std::fs::read_dir(dir.path().join(log)).unwrap();
                 files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
             };
             let mut most = 0;
@@ -475,7 +475,7 @@ mod tests {
                     most = most.max(of_book());
                 }
             }
-            assert!(most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3, "{book}: {most} bytes");
+            assert!(most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3, "{log}: {most} bytes");
             kept += most;
         }
         assert!(kept + CRASH_BYTES_PER_NODE_MAX <= BOX_BYTES_MAX, "{kept} bytes");

@@ -315,7 +315,7 @@ impl CrashReports {
             Ok(filter) => filter,
             Err(error) => return DiagnosisResponse::Refused(error.to_string()),
         };
-        // Each reads a disk and uses a core for a moment, as looking through a book does.
+        // Each reads a disk and uses a core for a moment, as looking through a log does.
         let Ok(turn) = self.permits.enter_log_search() else {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };

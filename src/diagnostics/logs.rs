@@ -1,4 +1,4 @@
-//! Writes `tracing` events to standard error and to the logbook `blackbox/log`. A bounded queue feeds the writer
+//! Writes `tracing` events to standard error and to the log `blackbox/log`. A bounded queue feeds the writer
 //! thread, so logging never waits for the disk. Dropped lines are counted and reported.
 //! [`ringfort_proto::diagnostics::flood`] limits each call site. Operators can change the level of a target for a time.
 
@@ -20,7 +20,7 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 use crate::logs::stderr::StderrWriter;
 use ringfort_base::flight::supervisor_log;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
+use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
 use ringfort_base::module_name;
 use ringfort_base::{flight, time};
 use ringfort_proto::diagnostics::flood::{Flood, Verdict};
@@ -28,8 +28,8 @@ use ringfort_proto::diagnostics::logline::stamp::Stamp;
 use ringfort_proto::diagnostics::logline::{Level, Record, text};
 use ringfort_proto::diagnostics::{dates, logline};
 use ringfort_runtime::cluster::LogClock;
-use ringfort_store::logbook::read::Reader;
-use ringfort_store::logbook::{Bounds, Mark, Writer};
+use ringfort_store::log_file::read::Reader;
+use ringfort_store::log_file::{Bounds, Mark, Writer};
 
 pub mod layer;
 pub mod merged;
@@ -58,7 +58,7 @@ const QUIET: &str = "h2=error,openraft=off";
 /// Of what the log says about itself.
 const TARGET: &str = "ringfort::log";
 
-/// Where the book of this node's log is, under the data directory.
+/// Where the log of this node's log is, under the data directory.
 pub const LOG_DIR: &str = "log";
 
 /// How standard error is written.
@@ -108,7 +108,7 @@ struct Inner {
     queue: Mutex<Queue>,
     filled: Condvar,
     flood: Mutex<Flood<Site>>,
-    /// What did not go into the book, ever.
+    /// What did not go into the log, ever.
     lost: AtomicU64,
     shown: Mutex<StderrWriter>,
     /// Lines that standard error did not take.
@@ -116,7 +116,7 @@ struct Inner {
     written: watch::Sender<u64>,
     filter: Mutex<Filtering>,
     style: Style,
-    book: OnceLock<Book>,
+    log: OnceLock<LogFile>,
 }
 
 struct Filtering {
@@ -125,8 +125,8 @@ struct Filtering {
     handle: Option<reload::Handle<EnvFilter, Registry>>,
 }
 
-/// The book, once there is one.
-struct Book {
+/// The log, once there is one.
+struct LogFile {
     dir: PathBuf,
     writer: Mutex<Option<thread::JoinHandle<()>>>,
 }
@@ -180,20 +180,20 @@ impl LogClock for Logs {
 pub struct LogCounts {
     /// Lines that were dropped because one place in the code logged too much.
     pub flooded: u64,
-    /// Lines that did not go into the book: there was no room in the queue, or on the disk.
+    /// Lines that did not go into the log: there was no room in the queue, or on the disk.
     pub lost: u64,
     /// Lines that were not shown on standard error, because nobody reads it.
     pub unshown: u64,
 }
 
-/// Reads what the book of a log wants to know of a line.
+/// Reads what the log of a log wants to know of a line.
 #[must_use]
 pub fn read_mark(line: &[u8]) -> Option<Mark> {
     let head = logline::head(line)?;
     Some(Mark { stamp: head.key.stamp.0, level: head.level.number(), marks: head.marks })
 }
 
-/// Who reads a book of log lines in this directory.
+/// Who reads a log of log lines in this directory.
 #[must_use]
 pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
@@ -227,7 +227,7 @@ impl Logs {
             written: watch::Sender::new(0),
             filter: Mutex::new(filter),
             style,
-            book: OnceLock::new(),
+            log: OnceLock::new(),
         }))
     }
 
@@ -309,12 +309,12 @@ impl Logs {
         });
     }
 
-    /// Begins to keep a book, in this directory; what was said before goes into it too.
+    /// Begins to keep a log, in this directory; what was said before goes into it too.
     ///
     /// # Errors
     /// Of the operating system; what is logged goes to standard error only.
     pub fn keep(&self, dir: &Path, node: NodeId) -> io::Result<()> {
-        let bounds = Bounds { segment_bytes: BOOK_SEGMENT_BYTES, total_bytes: LOG_BYTES_MAX };
+        let bounds = Bounds { segment_bytes: LOG_SEGMENT_BYTES, total_bytes: LOG_BYTES_MAX };
         let writer = Writer::open(dir, bounds, read_mark)?;
         let last = writer.reader().tail(1)?.first().and_then(|line| logline::head(&line.bytes));
         if let Some(last) = last {
@@ -324,8 +324,8 @@ impl Logs {
         let next = last.map_or(1, |last| last.key.n + 1);
         let work = move || Appender { logs, writer, node, next, heard: 0, synced: time::mono(), dirty: false }.run();
         let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
-        let book = Book { dir: dir.to_owned(), writer: Mutex::new(Some(thread)) };
-        let _already_kept = self.0.book.set(book);
+        let log = LogFile { dir: dir.to_owned(), writer: Mutex::new(Some(thread)) };
+        let _already_kept = self.0.log.set(log);
         Ok(())
     }
 
@@ -333,20 +333,20 @@ impl Logs {
     pub fn close(&self) {
         self.0.queue.lock().closing = true;
         self.0.filled.notify_all();
-        let writer = self.0.book.get().and_then(|book| book.writer.lock().take());
+        let writer = self.0.log.get().and_then(|log| log.writer.lock().take());
         if let Some(writer) = writer {
-            // What ended it is in no book.
+            // What ended it is in no log.
             let _ended = writer.join();
         }
     }
 
-    /// Who reads the book of this log; none before there is one.
+    /// Who reads the log of this log; none before there is one.
     #[must_use]
-    pub fn book(&self) -> Option<Reader> {
-        self.0.book.get().map(|book| reader(book.dir.clone()))
+    pub fn log(&self) -> Option<Reader> {
+        self.0.log.get().map(|log| reader(log.dir.clone()))
     }
 
-    /// Rises with every batch of lines that is in the book.
+    /// Rises with every batch of lines that is in the log.
     #[must_use]
     pub fn written(&self) -> watch::Receiver<u64> {
         self.0.written.subscribe()
@@ -365,23 +365,23 @@ impl Logs {
         self.0.flood.lock().handle_line(Site(metadata), time::steady_ms().1)
     }
 
-    /// The lines that wait for a book, for a process that keeps one: this one has none.
+    /// The lines that wait for a log, for a process that keeps one: this one has none.
     pub(super) fn take_waiting(&self) -> Vec<Record> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.records).into()
     }
 
-    /// Takes a record in: shows it, in these words, and lets it wait for the book.
+    /// Takes a record in: shows it, in these words, and lets it wait for the log.
     fn take(&self, record: Record, words: &str) {
         self.show(record.level, words);
         self.keep_record(record);
     }
 
-    /// Lets a record wait for the book.
+    /// Lets a record wait for the log.
     fn keep_record(&self, record: Record) {
         let mut queue = self.0.queue.lock();
-        // Under the lock, so that stamps rise in the book.
+        // Under the lock, so that stamps rise in the log.
         let record = Record { stamp: self.stamp(), ..record };
         let bytes = record.message.len() + record.target.len() + 256;
         if queue.closing || queue.records.len() >= LOG_QUEUE_LINES_MAX || queue.bytes + bytes > LOG_QUEUE_BYTES_MAX {
@@ -499,13 +499,13 @@ fn show(wall_ms: u64, level: Level, words: &str, style: Style) -> String {
     }
 }
 
-/// The one who appends to the book.
+/// The one who appends to the log.
 struct Appender {
     logs: Logs,
     writer: Writer,
     node: NodeId,
     next: u64,
-    /// Bytes of what the supervisor said that are in the book.
+    /// Bytes of what the supervisor said that are in the log.
     heard: u64,
     synced: std::time::Instant,
     dirty: bool,
@@ -558,7 +558,7 @@ impl Appender {
         self.logs.0.written.send_modify(|batches| *batches += 1);
     }
 
-    /// Once in a while: what was dropped is told, changed levels end, the book is synced.
+    /// Once in a while: what was dropped is told, changed levels end, the log is synced.
     fn look_around(&mut self) {
         let quiet = self.logs.0.flood.lock().handle_timeout(time::steady_ms().1);
         for (place, dropped) in quiet {
@@ -573,7 +573,7 @@ impl Appender {
         }
     }
 
-    /// What the supervisor says is shown by itself, and kept here. It gets a stamp of now, as a book is in order; the time at
+    /// What the supervisor says is shown by itself, and kept here. It gets a stamp of now, as a log is in order; the time at
     /// which it was said is with it.
     fn hear_supervisor(&mut self) {
         let said = supervisor_log::hear(self.heard);

@@ -31,11 +31,11 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
-use ringfort_store::logbook::{Bounds, Writer};
+use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
+use ringfort_store::log_file::{Bounds, Writer};
 
 /// Bytes of the timeline on disk: entries of about 300, so tens of thousands, the changes of years.
-const TIMELINE_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// Bytes of one of its segments: the oldest sixteenth goes at once.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Entries that wait for the disk: more than a cluster changes while a disk hangs for its longest.
@@ -46,7 +46,7 @@ const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 /// Under `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
 
-const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_BOOK_BYTES };
+const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_LOG_BYTES };
 
 /// What all nodes told.
 struct Gathered {
@@ -188,7 +188,7 @@ impl Timeline {
     /// Writes entries until that of this node's stop is on disk.
     pub async fn run(self: Arc<Self>) {
         let Some(mut queue) = self.queue.lock().take() else { return };
-        let mut book = None;
+        let mut log = None;
         while let Some(first) = queue.recv().await {
             let mut records = vec![first];
             while let Ok(next) = queue.try_recv() {
@@ -197,14 +197,14 @@ impl Timeline {
             let stops =
                 |record: &Record| record.fields.get("kind").is_some_and(|kind| kind == Kind::NodeStopped.name());
             let ends = records.iter().any(stops);
-            let dir = self.book_of_changes();
+            let dir = self.dir();
             let written = worker::block("writing the timeline", move || {
-                write(book, &dir, &records).map_err(|source| NodeError::Io { doing: "writing the timeline", source })
+                write(log, &dir, &records).map_err(|source| NodeError::Io { doing: "writing the timeline", source })
             });
-            book = match written.await {
-                Ok(book) => {
+            log = match written.await {
+                Ok(log) => {
                     self.black_box.fill_box();
-                    Some(book)
+                    Some(log)
                 }
                 Err(error) => {
                     tracing::warn!(%error, "what changed is not on disk");
@@ -241,7 +241,7 @@ impl Timeline {
 
     /// How this node's life before ended, in words, where it did not in order.
     pub(crate) async fn last_unclean_exit(&self) -> Option<String> {
-        let dir = self.book_of_changes();
+        let dir = self.dir();
         let looked = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
             last.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
@@ -276,13 +276,13 @@ impl Timeline {
         its.find(|report| since.contains(&at_ms(&report.at))).map(|report| report.reason)
     }
 
-    fn book_of_changes(&self) -> PathBuf {
+    fn dir(&self) -> PathBuf {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
     /// For another node: the newest of what this one saw, or of what it keeps for one that is gone.
     pub async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
-        let dir = of.map_or_else(|| self.book_of_changes(), |node| self.black_box.box_of(node, TIMELINE_DIR));
+        let dir = of.map_or_else(|| self.dir(), |node| self.black_box.box_of(node, TIMELINE_DIR));
         let is_open = until_ms >= Filter::default().until_ms;
         let until =
             move |box_end| if is_open { logs::open_end(since_ms, box_end) } else { Stamp::end_of_ms(until_ms).0 };
@@ -383,13 +383,13 @@ fn read_told(node: NodeId, told: &[Blob]) -> Vec<Entry> {
     records.filter(|record| record.node == node).filter_map(Entry::of_record).collect()
 }
 
-fn write(book: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
-    let mut book = book.map_or_else(|| Writer::open(dir, BOUNDS, logs::read_mark), Ok)?;
+fn write(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
+    let mut log = log.map_or_else(|| Writer::open(dir, BOUNDS, logs::read_mark), Ok)?;
     for record in records {
         let line = record.encode();
         let mark = logs::read_mark(&line).unwrap_or_default();
-        book.append(&mark, &line)?;
+        log.append(&mark, &line)?;
     }
-    book.sync()?;
-    Ok(book)
+    log.sync()?;
+    Ok(log)
 }

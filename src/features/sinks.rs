@@ -35,7 +35,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Applied, Command, State};
-use ringfort_proto::log::book::Book;
+use ringfort_proto::log::backlog::Backlog;
 use ringfort_proto::log::entry::{SinkId, Slot};
 use ringfort_proto::log::pace;
 use ringfort_proto::log::request::{SinkRequest, SinkResponse, Status};
@@ -67,10 +67,10 @@ pub struct SinkService {
     disk: Arc<DataDisk>,
     settings: watch::Receiver<Arc<Settings>>,
     stopping: Stopping,
-    book: Mutex<Book>,
-    /// The members that were up when the book was last arranged.
+    backlog: Mutex<Backlog>,
+    /// The members that were up when the backlog was last arranged.
     arranged_for: Mutex<Vec<NodeId>>,
-    /// Whether the book has all that the disk holds.
+    /// Whether the backlog has all that the disk holds.
     is_loaded: AtomicBool,
     /// When the last save began. One runs at a time, so that each replaces the one before.
     saving: tokio::sync::Mutex<u64>,
@@ -139,7 +139,7 @@ impl SinkService {
             disk: runtime.disk.clone(),
             settings: runtime.configuration.watch(),
             stopping: runtime.stopping.clone(),
-            book: Default::default(),
+            backlog: Default::default(),
             arranged_for: Default::default(),
             is_loaded: Default::default(),
             saving: Default::default(),
@@ -228,17 +228,17 @@ impl SinkService {
         Ok((sink.clone(), feeds_of(&state, sink)))
     }
 
-    /// The book, with all that has become durable until now.
-    fn book(&self) -> MutexGuard<'_, Book> {
-        let mut book = self.book.lock();
+    /// The backlog, with all that has become durable until now.
+    fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        let mut backlog = self.backlog.lock();
         for event in self.store.log_events().take() {
             match event {
-                (slot, Some(bytes)) => book.stored(slot, bytes),
-                (Slot::Entry(id), None) => book.removed(id),
+                (slot, Some(bytes)) => backlog.stored(slot, bytes),
+                (Slot::Entry(id), None) => backlog.removed(id),
                 (Slot::Progress(_), None) => {}
             }
         }
-        book
+        backlog
     }
 
     fn members_up(&self) -> Vec<NodeId> {
@@ -281,12 +281,12 @@ impl SinkService {
             SinkRequest::Save => SinkResponse::NotNow,
             SinkRequest::Open { feed, log } => {
                 self.learn_changes();
-                let count = self.book().count(feed, log);
+                let count = self.backlog().count(feed, log);
                 SinkResponse::Open(count.waiting + count.parked, self.arranged_for.lock().clone())
             }
             SinkRequest::Held { log, first_hour, last_hour } => {
-                let book = self.book();
-                let held = book.held(log).filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
+                let backlog = self.backlog();
+                let held = backlog.held(log).filter(|(segment, _)| (first_hour..=last_hour).contains(&segment.hour));
                 SinkResponse::Held(held.map(|(segment, held)| (segment, held.clone())).collect())
             }
             SinkRequest::Parked { sink, after, limit } => self.parked_here(&sink, after, limit),
@@ -298,7 +298,7 @@ impl SinkService {
             }
             SinkRequest::Confirm { sink, lease, refused } => self.confirm_here(&sink, lease, &refused).await,
             SinkRequest::Release { sink, lease } => {
-                self.book().end_lease(&sink, lease, now_ms());
+                self.backlog().end_lease(&sink, lease, now_ms());
                 SinkResponse::Done
             }
         }

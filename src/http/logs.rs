@@ -3,7 +3,7 @@
 use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, LOG_PAGE_LINES};
+use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
 use ringfort_base::time;
 use ringfort_diagnostics::logs::merged::LogQuery;
 use ringfort_node::Node;
@@ -53,8 +53,8 @@ pub fn read_by(
         return Err(Problem::bad_request("bad_parameter", "`after` and `before` are for one direction each; give one"));
     }
     let lines_max = query.number::<usize>("limit")?.unwrap_or(LOG_PAGE_LINES);
-    if !(1..=BOOK_PAGE_LINES_MAX).contains(&lines_max) {
-        return Err(bad("limit", &format!("1 to {BOOK_PAGE_LINES_MAX}")));
+    if !(1..=LOG_PAGE_LINES_MAX).contains(&lines_max) {
+        return Err(bad("limit", &format!("1 to {LOG_PAGE_LINES_MAX}")));
     }
     Ok(LogQuery { node: named(given("node")?)?, search, after, before, lines_max })
 }

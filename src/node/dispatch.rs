@@ -181,13 +181,13 @@ impl Node {
             DiagnosisRequest::KeepCrash(report) => self.crash_reports.keep_crash(from, &report.0).await,
             DiagnosisRequest::Inside => self.introspection.answer_inside().await,
             DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
-            DiagnosisRequest::BookEnd { book } => self.black_box.box_end(from, book).await,
-            DiagnosisRequest::KeepLines { book, lines } => self.black_box.keep_lines(from, book, lines).await,
+            DiagnosisRequest::LogEnd { log } => self.black_box.box_end(from, log).await,
+            DiagnosisRequest::KeepLines { log, lines } => self.black_box.keep_lines(from, log, lines).await,
             DiagnosisRequest::SetLevel { target, level, for_ms } => {
                 self.log_search.set_level_here(&target, level, for_ms)
             }
             DiagnosisRequest::Alarms => self.alarms.alarms_to_tell(),
-            DiagnosisRequest::BookTail { of, book, lines_max } => self.black_box.book_tail(of, &book, lines_max).await,
+            DiagnosisRequest::LogTail { of, log, lines_max } => self.black_box.log_tail(of, &log, lines_max).await,
             DiagnosisRequest::FindCrashes(search) => self.crash_reports.search_crashes(&search).await,
             DiagnosisRequest::Activity { span_s, partitions } => self.activities.activity_to_tell(span_s, partitions),
             DiagnosisRequest::Boxes => self.black_box.answer_boxes().await,

@@ -10,7 +10,7 @@
 //! 4. An entry is *done* when a saved progress shows that no sink needs it. Each owner then removes it by itself, again
 //!    if a repair brings it back. No member needs to be up for that.
 
-pub mod book;
+pub mod backlog;
 pub mod change;
 pub mod delivery;
 pub mod entry;

@@ -20,7 +20,7 @@ pub mod share;
 
 /// Streams of events at once: a few programs of each operator. Apart from the console's, so that neither takes the other's.
 pub const EVENT_STREAMS_MAX: usize = 64;
-/// Books that are looked through at a time on one node: each reads a disk and uses a core for a moment.
+/// Logs that are looked through at a time on one node: each reads a disk and uses a core for a moment.
 const LOG_SEARCHES_MAX: usize = 4;
 /// Streams through the control socket, of events and of live pages. A stream holds its connection as long as somebody looks, so these leave
 /// as many connections again to what the owner wants to know or do meanwhile, the long jobs among it.
@@ -136,7 +136,7 @@ impl Permits {
         Ok(WaitPlace { _of_all: take(&self.long_polls, 1)?, _of_share: of_share })
     }
 
-    /// A turn to look through a book.
+    /// A turn to look through a log.
     ///
     /// # Errors
     /// [`NodeError::Busy`] where all are taken.

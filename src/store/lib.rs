@@ -11,7 +11,7 @@ pub mod documents;
 pub mod identity;
 pub mod index;
 pub mod journal;
-pub mod logbook;
+pub mod log_file;
 pub mod marks;
 pub mod memory;
 pub mod partition;

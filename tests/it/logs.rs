@@ -14,8 +14,8 @@ use ringfort::diagnostics::logs::Logs;
 use ringfort::proto::diagnostics::logline::filter::{Filter, Search};
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::proto::diagnostics::logline::{Level, Record};
-use ringfort::store::logbook::read::{LineFilter, ReadFrom, Want};
-use ringfort::store::logbook::{Bounds, Writer};
+use ringfort::store::log_file::read::{LineFilter, ReadFrom, Want};
+use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;

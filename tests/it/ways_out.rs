@@ -9,7 +9,7 @@ use ringfort::base::{codec, rng, time};
 use ringfort::diagnostics::logs::read_mark;
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::proto::diagnostics::logline::{Level, Record};
-use ringfort::store::logbook::{Bounds, Writer};
+use ringfort::store::log_file::{Bounds, Writer};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 

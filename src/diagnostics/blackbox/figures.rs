@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::blackbox::{BOOKS, BlackBox};
+use crate::blackbox::{BlackBox, LOGS};
 use crate::{logs, series};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_PAGE_LINES_MAX, RUNTIME_BEAT};
+use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
 use ringfort_proto::diagnostics::alarm::judge;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
@@ -24,22 +24,22 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::procfs;
 use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
 use ringfort_runtime::worker;
-use ringfort_store::logbook::{Bounds, Writer};
+use ringfort_store::log_file::{Bounds, Writer};
 
 /// Between two looks at the figures that explain an end: whatever grows until it ends a process does so over several of
 /// them, and a day of them is 5 MiB.
 const FIGURES_EVERY: Duration = Duration::from_secs(10);
 /// Bytes of the figures of one node on its disk: three days.
-const FIGURES_BOOK_BYTES: u64 = 16 * 1024 * 1024;
+const FIGURES_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// Bytes of one of its segments: the oldest sixteenth goes at once.
 const FIGURES_SEGMENT_BYTES: u64 = 1024 * 1024;
 
 /// Under `blackbox`.
 pub const FIGURES_DIR: &str = "figures";
 
-const BOUNDS: Bounds = Bounds { segment_bytes: FIGURES_SEGMENT_BYTES, total_bytes: FIGURES_BOOK_BYTES };
+const BOUNDS: Bounds = Bounds { segment_bytes: FIGURES_SEGMENT_BYTES, total_bytes: FIGURES_LOG_BYTES };
 
-/// See [`Book`].
+/// See [`LogFile`].
 const WRITING: &str = "writing the figures";
 
 /// The kinds of requests, in the order in which they are counted.
@@ -58,8 +58,8 @@ struct Before {
     disk_free: Option<u64>,
 }
 
-/// The book, and the number of its next line.
-struct Book {
+/// The log, and the number of its next line.
+struct LogFile {
     writer: Writer,
     next: u64,
 }
@@ -70,7 +70,7 @@ impl BlackBox {
         if self.logs().is_none() {
             return;
         }
-        let (mut before, mut book) = (self.counted(), None);
+        let (mut before, mut log) = (self.counted(), None);
         loop {
             let lag = tokio::select! {
                 () = self.closing.begun() => return,
@@ -83,14 +83,14 @@ impl BlackBox {
             let mut figures = self.figures_since(&before, &now);
             figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
             before = now;
-            let (node, dir, kept) = (self.cluster.who.node, self.blackbox_dir().join(FIGURES_DIR), book.take());
+            let (node, dir, kept) = (self.cluster.who.node, self.blackbox_dir().join(FIGURES_DIR), log.take());
             let look = Look { stamp: Stamp(self.cluster.stamp()), figures };
             let written = worker::block(WRITING, move || {
                 write(kept, dir, node, look).map_err(|source| NodeError::Io { doing: WRITING, source })
             });
             match written.await {
                 Ok(written) => {
-                    book = Some(written);
+                    log = Some(written);
                     self.fill_box();
                 }
                 Err(error) => tracing::warn!(%error, "the figures of the last seconds are not on disk"),
@@ -121,17 +121,17 @@ impl BlackBox {
         figures
     }
 
-    /// The last lines of a book here, or of what is kept here for another node.
-    pub async fn book_tail(&self, of: Option<NodeId>, book: &str, lines_max: u32) -> DiagnosisResponse {
-        let Some(book) = BOOKS.into_iter().find(|known| *known == book) else { return DiagnosisResponse::Nothing };
-        let dir = of.map_or_else(|| self.blackbox_dir().join(book), |node| self.box_of(node, book));
-        let lines_max = usize::try_from(lines_max).map_or(BOOK_PAGE_LINES_MAX, |lines| lines.min(BOOK_PAGE_LINES_MAX));
+    /// The last lines of a log here, or of what is kept here for another node.
+    pub async fn log_tail(&self, of: Option<NodeId>, log: &str, lines_max: u32) -> DiagnosisResponse {
+        let Some(log) = LOGS.into_iter().find(|known| *known == log) else { return DiagnosisResponse::Nothing };
+        let dir = of.map_or_else(|| self.blackbox_dir().join(log), |node| self.box_of(node, log));
+        let lines_max = usize::try_from(lines_max).map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
         let read = worker::block("reading a book", move || {
             let tail = logs::reader(dir).tail(lines_max);
             tail.map_err(|source| NodeError::Io { doing: "reading a book", source })
         });
         read.await.map_or(DiagnosisResponse::Nothing, |lines| {
-            DiagnosisResponse::BookTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
+            DiagnosisResponse::LogTail(lines.into_iter().map(|line| Blob(line.bytes.into())).collect())
         })
     }
 }
@@ -182,8 +182,8 @@ fn figures_between(before: &Before, now: &Before) -> BTreeMap<Figure, f64> {
 }
 
 /// Looks at what has to be read, and writes all of it.
-fn write(book: Option<Book>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<Book> {
-    let mut book = book.map_or_else(|| open(dir), Ok)?;
+fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Result<LogFile> {
+    let mut log = log.map_or_else(|| open(dir), Ok)?;
     let (me, mut look) = (std::process::id(), look);
     let memory = procfs::memory(me, None);
     let read = [
@@ -192,19 +192,19 @@ fn write(book: Option<Book>, dir: PathBuf, node: NodeId, look: Look) -> io::Resu
         (Figure::OpenFiles, procfs::open_files(me)),
     ];
     look.figures.extend(read.into_iter().filter_map(|(figure, value)| Some((figure, value? as f64))));
-    let line = look.to_record(node, book.next).encode();
+    let line = look.to_record(node, log.next).encode();
     let mark = logs::read_mark(&line).unwrap_or_default();
-    book.writer.append(&mark, &line)?;
+    log.writer.append(&mark, &line)?;
     // Not synced: others have it before a disk would.
-    book.writer.flush()?;
-    book.next += 1;
-    Ok(book)
+    log.writer.flush()?;
+    log.next += 1;
+    Ok(log)
 }
 
-fn open(dir: PathBuf) -> io::Result<Book> {
+fn open(dir: PathBuf) -> io::Result<LogFile> {
     let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
     let last = writer.reader().tail(1)?.first().and_then(|line| logline::head(&line.bytes));
-    Ok(Book { writer, next: last.map_or(1, |last| last.key.n + 1) })
+    Ok(LogFile { writer, next: last.map_or(1, |last| last.key.n + 1) })
 }
 
 #[cfg(test)]
@@ -255,8 +255,8 @@ mod tests {
     fn lines_go_on_behind_those_of_an_earlier_life_and_tell_of_this_process() {
         let dir = tempfile::tempdir().unwrap();
         let look = |ms| Look { stamp: Stamp::of_ms(ms), figures: BTreeMap::from([(Figure::Tasks, 5.0)]) };
-        let book = write(None, dir.path().join("figures"), NodeId(2), look(1)).unwrap();
-        drop(write(Some(book), dir.path().join("figures"), NodeId(2), look(2)).unwrap());
+        let log = write(None, dir.path().join("figures"), NodeId(2), look(1)).unwrap();
+        drop(write(Some(log), dir.path().join("figures"), NodeId(2), look(2)).unwrap());
         drop(write(None, dir.path().join("figures"), NodeId(2), look(3)).unwrap());
         let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
         let records: Vec<Record> = lines.iter().map(|line| Record::parse(&line.bytes).unwrap()).collect();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::blackbox::{BOOKS, BlackBox, DIR, PEERS_DIR};
+use crate::blackbox::{BlackBox, DIR, LOGS, PEERS_DIR};
 use crate::logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -21,7 +21,7 @@ use ringfort_store::crashes::Crashes;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBox {
     pub of: NodeId,
-    /// Bytes of its books and crash reports.
+    /// Bytes of its logs and crash reports.
     pub bytes: u64,
     /// How many there may be.
     pub bytes_max: u64,
@@ -35,7 +35,7 @@ pub struct StoredBoxView {
     /// The one that is meant: who keeps it, or whose it is.
     pub node: NodeId,
     pub name: String,
-    /// Bytes of books and crash reports.
+    /// Bytes of logs and crash reports.
     pub bytes: u64,
     /// How many there may be.
     pub bytes_max: u64,
@@ -46,14 +46,14 @@ pub struct StoredBoxView {
 /// The boxes that a node has to do with.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct BoxesView {
-    /// Who keeps its books, as far as they answer.
+    /// Who keeps its logs, as far as they answer.
     pub kept_by: Vec<StoredBoxView>,
-    /// Whose books it keeps; none where it does not answer.
+    /// Whose logs it keeps; none where it does not answer.
     pub keeps: Vec<StoredBoxView>,
 }
 
 impl BlackBox {
-    /// For another node: whose books are kept here.
+    /// For another node: whose logs are kept here.
     pub async fn answer_boxes(&self) -> DiagnosisResponse {
         let (peers, crashes) = (self.blackbox_dir().join(PEERS_DIR), Crashes::of(self.disk.dir()));
         let looked = worker::block("looking at black boxes", move || Ok(kept_in(&peers, &crashes)));
@@ -63,7 +63,7 @@ impl BlackBox {
         )
     }
 
-    /// Who keeps the books of a node, and whose it keeps.
+    /// Who keeps the logs of a node, and whose it keeps.
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
         let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("node {of}"));
@@ -109,16 +109,16 @@ fn kept_in(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
     let nodes = all.filter_map(|entry| Some((NodeId(entry.file_name().to_str()?.parse().ok()?), entry.path())));
     let mut kept: Vec<StoredBox> = nodes
         .map(|(of, dir)| {
-            let books = BOOKS.map(|book| dir.join(book));
-            let last = |book: &std::path::PathBuf| {
-                let tail = logs::reader(book.clone()).tail(1).ok()?;
+            let logs = LOGS.map(|log| dir.join(log));
+            let last = |log: &std::path::PathBuf| {
+                let tail = logs::reader(log.clone()).tail(1).ok()?;
                 tail.first().and_then(|line| logline::head(&line.bytes)).map(|head| head.key.stamp)
             };
             StoredBox {
                 of,
-                bytes: books.iter().map(|book| bytes_in(book)).sum::<u64>() + crashes.bytes_of(of),
+                bytes: logs.iter().map(|log| bytes_in(log)).sum::<u64>() + crashes.bytes_of(of),
                 bytes_max: BOX_BYTES_MAX,
-                newest: books.iter().filter_map(last).max().map(|stamp| time::rfc3339(stamp.ms())),
+                newest: logs.iter().filter_map(last).max().map(|stamp| time::rfc3339(stamp.ms())),
             }
         })
         .collect();
@@ -150,9 +150,9 @@ mod tests {
             let stamp = Stamp::of_ms(ms);
             format!("{{\"stamp\":\"{stamp}\",\"node\":3,\"n\":1,\"level\":\"info\",\"target\":\"t\"}}\n")
         };
-        for (book, ms) in [("log", 1000), ("figures", 5000)] {
-            fs::create_dir_all(peers.join("3").join(book)).unwrap();
-            fs::write(peers.join("3").join(book).join("00000000000000000000.log"), line(ms)).unwrap();
+        for (log, ms) in [("log", 1000), ("figures", 5000)] {
+            fs::create_dir_all(peers.join("3").join(log)).unwrap();
+            fs::write(peers.join("3").join(log).join("00000000000000000000.log"), line(ms)).unwrap();
         }
         fs::create_dir_all(peers.join("7")).unwrap();
         fs::create_dir_all(peers.join("no-node")).unwrap();

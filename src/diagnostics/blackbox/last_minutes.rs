@@ -208,12 +208,12 @@ impl LastMinutes {
     /// Its last figures, as whoever keeps most of them has them.
     async fn last_figures(&self, node: NodeId) -> Vec<LookView> {
         let lines_max = u32::try_from(LAST_FIGURES).unwrap_or(u32::MAX);
-        let request = DiagnosisRequest::BookTail { of: Some(node), book: FIGURES_DIR.to_owned(), lines_max };
+        let request = DiagnosisRequest::LogTail { of: Some(node), log: FIGURES_DIR.to_owned(), lines_max };
         let mut looks: BTreeMap<Stamp, Look> = BTreeMap::new();
         for said in
-            self.cluster.diagnose_all(&request, self.black_box.book_tail(Some(node), FIGURES_DIR, lines_max)).await
+            self.cluster.diagnose_all(&request, self.black_box.log_tail(Some(node), FIGURES_DIR, lines_max)).await
         {
-            if let Ok(DiagnosisResponse::BookTail(told)) = said.found {
+            if let Ok(DiagnosisResponse::LogTail(told)) = said.found {
                 looks.extend(read_looks(node, &told).into_iter().map(|look| (look.stamp, look)));
             }
         }

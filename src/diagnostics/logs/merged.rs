@@ -13,7 +13,7 @@ use crate::logs;
 use crate::logs::LevelError;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_PAGE_BYTES_MAX, LOG_PAGE_LINES};
+use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
 use ringfort_base::time;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
@@ -30,9 +30,9 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::logbook::read::{LineFilter, Page, ReadFrom, Reader, Want};
+use ringfort_store::log_file::read::{LineFilter, Page, ReadFrom, Reader, Want};
 
-/// How long one node looks through a book for one page: with the way there and back less than what a person notices. What it
+/// How long one node looks through a log for one page: with the way there and back less than what a person notices. What it
 /// has not looked through by then is the next page's.
 const LOG_SEARCH_BUDGET: Duration = Duration::from_millis(200);
 
@@ -222,7 +222,7 @@ impl LogSearch {
         LogPage { lines, next: merged.next.map(|next| next.to_string()), newest, silent, damaged }
     }
 
-    /// Looks through a book here.
+    /// Looks through a log here.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.of {
             Some(node) => self.black_box.box_of(node, logs::LOG_DIR),
@@ -325,8 +325,8 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         marks: filter.marks(),
         lines_max: usize::try_from(request.lines_max)
             .unwrap_or(usize::MAX)
-            .min(ringfort_base::limits::BOOK_PAGE_LINES_MAX),
-        bytes_max: BOOK_PAGE_BYTES_MAX,
+            .min(ringfort_base::limits::LOG_PAGE_LINES_MAX),
+        bytes_max: LOG_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
     let Page { lines, ended, damaged, reached, .. } = match request.direction {

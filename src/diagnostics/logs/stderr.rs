@@ -1,5 +1,5 @@
 //! Writes log lines to standard error without blocking, because an unread pipe must not stop the node. Lines that do
-//! not fit are dropped and counted. The logbook still has them.
+//! not fit are dropped and counted. The log still has them.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};

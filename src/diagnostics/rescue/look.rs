@@ -26,7 +26,7 @@ use ringfort_runtime::program::COMMIT;
 use ringfort_store::crashes::Crashes;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::identity::{Identity, operators};
-use ringfort_store::logbook::read::{Everything, ReadFrom, Want};
+use ringfort_store::log_file::read::{Everything, ReadFrom, Want};
 use ringfort_store::space::Space;
 use ringfort_store::{data_dir, identity, slots, space};
 
@@ -328,7 +328,7 @@ impl DataLocation {
         })?;
         let mut records: Vec<Record> = found.lines.iter().filter_map(|line| Record::parse(&line.0)).collect();
         let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
-        // There is more where the book did not end, or the page is full.
+        // There is more where the log did not end, or the page is full.
         let more = found.reached.is_some() || records.len() >= query.lines_max;
         let last = records.last().map(|record| record.key().to_string());
         let next = last.filter(|_| more);
@@ -368,7 +368,7 @@ mod tests {
     use ringfort_proto::diagnostics::logline::{Level, Record};
     use ringfort_proto::diagnostics::rescue::RescueHandover;
     use ringfort_store::crashes::Crashes;
-    use ringfort_store::logbook::{Bounds, Writer};
+    use ringfort_store::log_file::{Bounds, Writer};
 
     fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);

@@ -93,7 +93,7 @@ impl Marker {
 /// When the node last wrote its figures, which it does every ten seconds, or its timeline. The log does not count: a start that
 /// is refused writes to it, too.
 fn last_sign_of_life(data: &Path) -> Option<u64> {
-    let last_line = |book: &str| logs::reader(data.join(blackbox::DIR).join(book)).tail(1).ok()?.pop();
+    let last_line = |log: &str| logs::reader(data.join(blackbox::DIR).join(log)).tail(1).ok()?.pop();
     [FIGURES_DIR, TIMELINE_DIR].into_iter().filter_map(last_line).map(|line| Stamp(line.mark.stamp).ms()).max()
 }
 
@@ -150,11 +150,11 @@ mod tests {
     use ringfort_runtime::procfs;
     use ringfort_store::crashes::Crashes;
     use ringfort_store::identity;
-    use ringfort_store::logbook::{Bounds, Writer};
+    use ringfort_store::log_file::{Bounds, Writer};
 
-    fn write_line(data: &Path, book: &str, at_ms: u64) {
+    fn write_line(data: &Path, log: &str, at_ms: u64) {
         let bounds = Bounds { segment_bytes: 1 << 20, total_bytes: 1 << 22 };
-        let mut writer = Writer::open(&data.join("blackbox").join(book), bounds, logs::read_mark).unwrap();
+        let mut writer = Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
         let line = Look { stamp: Stamp::of_ms(at_ms), figures: BTreeMap::new() }.to_record(NodeId(1), 1).encode();
         writer.append(&logs::read_mark(&line).unwrap(), &line).unwrap();
         writer.flush().unwrap();

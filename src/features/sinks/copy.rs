@@ -16,7 +16,7 @@ use ringfort_kv::list::Range;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::log::book::TAKEOVER_MS;
+use ringfort_proto::log::backlog::TAKEOVER_MS;
 use ringfort_proto::log::change::{Cause, Change};
 use ringfort_proto::log::entry::Addressees;
 use ringfort_proto::log::sink::{Feed, SITE, SinkCommand};

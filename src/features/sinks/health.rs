@@ -43,7 +43,7 @@ impl SinkService {
     pub(super) fn count_backlog(&self) -> Status {
         let (state, bytes_max, wall_ms) = (self.control.state(), self.bytes_max(), time::wall_ms());
         let up = self.arranged_for.lock().clone();
-        let mut status = Status { bytes: self.book().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
+        let mut status = Status { bytes: self.backlog().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
         let free = self.disk.health().space.map_or(u64::MAX, |space| space.free.saturating_sub(self.disk.reserve()));
         let room = bytes_max.saturating_sub(status.bytes).min(free);
         for (name, sink) in &state.sections.sinks.by_name {
@@ -51,7 +51,7 @@ impl SinkService {
                 Backlog { sink: name.clone(), last_error: self.errors.lock().get(name).cloned(), ..Backlog::default() };
             let mut oldest = Vec::new();
             for fed in feeds_of(&state, sink) {
-                let count = self.book().count(fed.id, fed.log);
+                let count = self.backlog().count(fed.id, fed.log);
                 (backlog.waiting, backlog.parked) = (backlog.waiting + count.waiting, backlog.parked + count.parked);
                 oldest.extend(count.oldest);
             }
@@ -60,7 +60,7 @@ impl SinkService {
                 .oldest_ms
                 .filter(|since| wall_ms.saturating_sub(*since) >= FORECAST_AFTER_MS.min(sink.definition.behind_ms));
             backlog.hours_left = since.map(|since| {
-                let grown = u128::from(self.book().bytes_since(since / HOUR_MS).max(1));
+                let grown = u128::from(self.backlog().bytes_since(since / HOUR_MS).max(1));
                 u64::try_from(u128::from(room) * u128::from(wall_ms - since) / grown / u128::from(HOUR_MS))
                     .unwrap_or(u64::MAX)
             });

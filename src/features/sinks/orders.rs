@@ -72,9 +72,9 @@ fn by_segment(ids: impl IntoIterator<Item = EntryId>) -> BTreeMap<Segment, Tally
 impl SinkService {
     pub(super) fn parked_here(&self, name: &str, after: Option<EntryId>, limit: usize) -> SinkResponse {
         self.learn_changes();
-        let (state, book, mut all) = (self.control.state(), self.book(), Vec::new());
+        let (state, backlog, mut all) = (self.control.state(), self.backlog(), Vec::new());
         for fed in state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink)) {
-            let later = book.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
+            let later = backlog.parked(fed.id, fed.log).filter(|(id, _)| Some(*id) > after);
             all.extend(later.take(limit).map(|(id, why)| (id, why.to_owned())));
         }
         all.sort();
@@ -86,7 +86,7 @@ impl SinkService {
         self.learn_changes();
         let state = self.control.state();
         let feeds = state.sink(name).into_iter().flat_map(|sink| feeds_of(&state, sink));
-        let ids: BTreeSet<_> = feeds.flat_map(|fed| self.book().waiting(fed.id, fed.log, after, limit)).collect();
+        let ids: BTreeSet<_> = feeds.flat_map(|fed| self.backlog().waiting(fed.id, fed.log, after, limit)).collect();
         SinkResponse::Parked(ids.into_iter().take(limit).map(|id| (id, String::new())).collect())
     }
 

@@ -13,7 +13,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::log::book::Item;
+use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::EntryId;
 use ringfort_proto::log::pace::Pace;
@@ -174,9 +174,9 @@ impl SinkService {
     }
 
     pub(super) fn leased_here(&self, name: &str, lease: u64) -> SinkResponse {
-        let book = self.book();
+        let backlog = self.backlog();
         SinkResponse::Parked(
-            book.leased(name, lease).into_iter().flatten().map(|(_, id)| (*id, String::new())).collect(),
+            backlog.leased(name, lease).into_iter().flatten().map(|(_, id)| (*id, String::new())).collect(),
         )
     }
 
@@ -204,12 +204,12 @@ impl SinkService {
 
     pub(super) fn withhold_here(&self, name: &str, lease: u64, keys: &[(BucketId, Blob)]) -> SinkResponse {
         // An unknown lease cannot be confirmed either.
-        let mut items = self.book().leased(name, lease).unwrap_or_default().to_vec();
+        let mut items = self.backlog().leased(name, lease).unwrap_or_default().to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
         items.retain(|(_, id)| {
             self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key)))
         });
-        self.book().withhold(name, lease, &items, now_ms());
+        self.backlog().withhold(name, lease, &items, now_ms());
         SinkResponse::Done
     }
 
@@ -224,7 +224,7 @@ impl SinkService {
         self.read_new().await;
         let state = self.control.state();
         let feeds: Vec<_> = state.sink(name).iter().flat_map(|sink| sink.feeds.values()).map(|feed| feed.id).collect();
-        let items = self.book().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), skipped, now_ms());
+        let items = self.backlog().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), skipped, now_ms());
         self.changes_of(name, items, bytes_max).await
     }
 
@@ -234,7 +234,7 @@ impl SinkService {
         for (feed, id) in items {
             let Some(change) = self.entry_here(id) else {
                 // Repair brings a damaged entry again.
-                self.book().removed(id);
+                self.backlog().removed(id);
                 continue;
             };
             bytes += change.bytes();
@@ -249,7 +249,7 @@ impl SinkService {
             return found.into_iter().map(|(item, _, change)| (item, change)).collect();
         }
         let (filled, unreadable) = self.with_records(found, bytes_max).await;
-        unreadable.into_iter().for_each(|item| self.book.lock().postpone(item, now_ms()));
+        unreadable.into_iter().for_each(|item| self.backlog.lock().postpone(item, now_ms()));
         filled
     }
 
@@ -261,14 +261,14 @@ impl SinkService {
         let _turn = self.leasing.lock().await;
         let (found, lease) = (self.gather(name, limit, bytes_max, &[]).await, draw());
         let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
-        if items.is_empty() || !self.book().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
+        if items.is_empty() || !self.backlog().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
             return SinkResponse::NotNow;
         }
         SinkResponse::Taken { lease, changes: found.into_iter().map(|((_, id), change)| (id, change)).collect() }
     }
 
     pub(super) async fn confirm_here(&self, name: &str, lease: u64, refused: &[(EntryId, String)]) -> SinkResponse {
-        let Some(items) = self.book().end_lease(name, lease, now_ms()) else { return SinkResponse::UnknownLease };
+        let Some(items) = self.backlog().end_lease(name, lease, now_ms()) else { return SinkResponse::UnknownLease };
         self.record(
             items.iter().map(|item| (*item, refused.iter().find(|(id, _)| *id == item.1).map(|(_, why)| why.as_str()))),
         );
@@ -278,10 +278,10 @@ impl SinkService {
 
     /// Records entries as delivered, or as parked where they have a reason.
     pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
-        let (mut book, wall_ms) = (self.book(), time::wall_ms());
+        let (mut backlog, wall_ms) = (self.backlog(), time::wall_ms());
         for (item, why) in answers {
             self.delivered.fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
-            book.record(item, why.map_or(Outcome::Delivered, |_| Outcome::Parked), why.unwrap_or_default(), wall_ms);
+            backlog.record(item, why.map_or(Outcome::Delivered, |_| Outcome::Parked), why.unwrap_or_default(), wall_ms);
         }
     }
 
@@ -296,7 +296,7 @@ impl SinkService {
         let is_copied = state.sink(SITE).ok()?.feeds.get(bucket)?.copied_to.is_none();
         (is_copied && self.is_loaded.load(Ordering::Acquire)).then_some(())?;
         let held: Vec<_> = self
-            .book()
+            .backlog()
             .held(log)
             .filter(|(it, _)| it.partition == partition)
             .map(|(it, held)| (it, held.clone()))

@@ -21,7 +21,7 @@ use ringfort_base::release;
 use ringfort_base::{checksum, codec, time};
 use ringfort_net::call::{self, Endpoint, Response, Stream};
 use ringfort_net::roots;
-use ringfort_proto::log::book::Item;
+use ringfort_proto::log::backlog::Item;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::delivery::{Answer, Delivery, Suspects};
 use ringfort_proto::log::entry::EntryId;
@@ -216,7 +216,7 @@ impl Sender {
 
     async fn waiting(&mut self) -> Vec<Event> {
         let service = &self.service;
-        self.suspects.retain(|item| service.book.lock().is_waiting(*item));
+        self.suspects.retain(|item| service.backlog.lock().is_waiting(*item));
         let mut found = Vec::new();
         if !self.suspects.is_due(now_ms()) {
             found = service.gather(&self.name, self.limit(), self.pace.bytes_max(), self.suspects.all()).await;

@@ -1,4 +1,4 @@
-//! Keeps this node's book in step with its disk and the cluster, saves progress, and removes the entries that are done.
+//! Keeps this node's backlog in step with its disk and the cluster, saves progress, and removes the entries that are done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -13,7 +13,7 @@ use super::{AT_ONCE, SinkService};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::OVERLAY_BYTES_MAX;
 use ringfort_base::time;
-use ringfort_proto::log::book::TAKEOVER_MS;
+use ringfort_proto::log::backlog::TAKEOVER_MS;
 use ringfort_proto::log::entry::{EntryId, LOG_BIT, Segment, Slot};
 use ringfort_proto::log::progress::Progress;
 use ringfort_runtime::cluster::view::now_ms;
@@ -23,7 +23,7 @@ use ringfort_runtime::worker;
 const TICK: Duration = Duration::from_millis(100);
 /// What a sender delivered in this time is sent again if it dies.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
-/// Ticks between two looks at the whole book.
+/// Ticks between two looks at the whole backlog.
 const LOOK_EVERY: u64 = 10;
 /// Segments that one round reads or saves.
 const ROUND_SEGMENTS: usize = 2048;
@@ -56,7 +56,7 @@ impl SinkService {
             self.is_loaded.store(false, Ordering::Release);
             self.store.log_events().switch(false);
             self.keys.set_full_logs(BTreeSet::new());
-            (*self.book(), *self.status.lock(), *self.errors.lock()) = Default::default();
+            (*self.backlog(), *self.status.lock(), *self.errors.lock()) = Default::default();
         }
     }
 
@@ -76,7 +76,7 @@ impl SinkService {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
                 }
             }
-            drop(self.book());
+            drop(self.backlog());
             sleep(Duration::from_secs(5)).await;
         }
         self.arrange(started_ms);
@@ -87,14 +87,14 @@ impl SinkService {
         self.keys.wait_for_all_of_it()?;
         let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
         for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
-            let mut book = self.book();
+            let mut backlog = self.backlog();
             let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |place, object| {
                 if let Some(slot) = Slot::of(log, place.user_key()) {
-                    book.stored(slot, object.encode(place).len() as u64 + place.as_bytes().len() as u64);
+                    backlog.stored(slot, object.encode(place).len() as u64 + place.as_bytes().len() as u64);
                 }
                 if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            // Repair brings what is damaged here, and the book hears of it then.
+            // Repair brings what is damaged here, and the backlog hears of it then.
             if let Err(error) = scanned {
                 tracing::warn!(%partition, %error, "a part of a change log cannot be read");
             }
@@ -102,14 +102,14 @@ impl SinkService {
         Ok(())
     }
 
-    /// Tells the book which partitions this node leads: those of which it is the first live owner.
+    /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
     fn arrange(&self, started_ms: u64) {
         let (view, up, me, now_ms) = (self.control.view(), self.members_up(), self.cluster.who.node, now_ms());
-        let (mut book, mut leads) = (self.book(), BTreeMap::new());
+        let (mut backlog, mut leads) = (self.backlog(), BTreeMap::new());
         for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
             let Some(known) = view.bucket(log.id) else { continue };
             // Nobody has sent a new log before. But a node that has just started does not know yet who is up.
-            let from_ms = if book.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
+            let from_ms = if backlog.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
                 if owners.iter().find(|owner| up.contains(owner)) == Some(&me) {
@@ -117,12 +117,12 @@ impl SinkService {
                 }
             }
         }
-        book.arrange(
+        backlog.arrange(
             view.logs.values().map(|log| (log.id, log.clone())).collect(),
             BucketId(view.state.next_bucket | LOG_BIT),
             leads,
         );
-        book.keep_leases_of(|name| view.state.sink(name).is_ok());
+        backlog.keep_leases_of(|name| view.state.sink(name).is_ok());
         *self.arranged_for.lock() = up;
     }
 
@@ -151,7 +151,7 @@ impl SinkService {
 
     /// At the limit, only the logs with more than an even share refuse writes: one dead receiver must not stop all buckets.
     pub fn full_logs(&self) -> BTreeSet<BucketId> {
-        let (max, bytes) = (self.bytes_max(), self.book().bytes().clone());
+        let (max, bytes) = (self.bytes_max(), self.backlog().bytes().clone());
         let share = if bytes.values().sum::<u64>() < max { u64::MAX } else { max / bytes.len().max(1) as u64 };
         bytes.into_iter().filter(|(_, bytes)| *bytes >= share).map(|(log, _)| log).collect()
     }
@@ -162,10 +162,10 @@ impl SinkService {
 
     /// Reads the progress that has changed on this node's disk.
     pub(super) fn learn_changes(&self) {
-        let changed = self.book().take_changed();
+        let changed = self.backlog().take_changed();
         for segment in changed {
             match self.store.read(&segment.place()) {
-                Ok(stored) => self.book.lock().learn(segment, &Progress::of(stored.as_deref())),
+                Ok(stored) => self.backlog.lock().learn(segment, &Progress::of(stored.as_deref())),
                 Err(error) => tracing::debug!(%error, "the progress of a change log cannot be read here"),
             }
         }
@@ -173,11 +173,11 @@ impl SinkService {
 
     /// Reads by quorum the progress of segments that this node has begun to lead.
     pub(super) async fn read_new(&self) {
-        let unread: Vec<Segment> = self.book().unread(now_ms()).take(ROUND_SEGMENTS).collect();
+        let unread: Vec<Segment> = self.backlog().unread(now_ms()).take(ROUND_SEGMENTS).collect();
         let read = |segment: Segment| async move {
             let Ok(object) = self.keys.read_place(&segment.place(), None).await else { return false };
             let written_ms = object.as_ref().and_then(|object| object.top()).map_or(0, |(stamp, _)| stamp.0 >> 16);
-            self.book.lock().read(segment, &Progress::of(object.as_deref()), written_ms);
+            self.backlog.lock().read(segment, &Progress::of(object.as_deref()), written_ms);
             true
         };
         stream::iter(unread).map(read).buffer_unordered(AT_ONCE).all(std::future::ready).await;
@@ -188,7 +188,7 @@ impl SinkService {
         let mut saved_ms = self.saving.lock().await;
         *saved_ms = now_ms();
         let unsaved: Vec<_> =
-            self.book().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
+            self.backlog().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
         self.save_all(unsaved).await
     }
 
@@ -198,7 +198,7 @@ impl SinkService {
             progress.merge(&Progress::of(stored.as_deref()));
             let replaced = stored.map(|object| object.context.clone()).unwrap_or_default();
             let saved = self.keys.save_progress(segment, &progress, replaced).await;
-            saved.map(|()| self.book.lock().saved(segment, &progress)).is_ok()
+            saved.map(|()| self.backlog.lock().saved(segment, &progress)).is_ok()
         };
         stream::iter(unsaved).map(save).buffer_unordered(AT_ONCE).all(std::future::ready).await
     }
@@ -220,8 +220,9 @@ impl SinkService {
             let swept = worker::block("freeing the change logs", move || {
                 if looks {
                     this.learn_changes();
-                    let is_short = this.book().bytes().values().sum::<u64>() >= this.bytes_max() / 100 * SHORT_PERCENT;
-                    this.book().retire(time::wall_ms(), is_short || this.disk.check_space().is_err());
+                    let is_short =
+                        this.backlog().bytes().values().sum::<u64>() >= this.bytes_max() / 100 * SHORT_PERCENT;
+                    this.backlog().retire(time::wall_ms(), is_short || this.disk.check_space().is_err());
                     *this.status.lock() = this.count_backlog();
                 }
                 this.remove_done()
@@ -237,9 +238,9 @@ impl SinkService {
     fn remove_done(&self) -> Result<(), NodeError> {
         let (began, mut queued) = (time::mono(), 0);
         while began.elapsed() < TICK && self.store.overlay_bytes() < OVERLAY_BYTES_MAX / 4 {
-            let Some((segment, done)) = self.book().take_done() else { break };
+            let Some((segment, done)) = self.backlog().take_done() else { break };
             // A removal may fail later. The next look then finds what is left.
-            self.book.lock().look_again(segment);
+            self.backlog.lock().look_again(segment);
             for number in done.iter() {
                 let pending = self.store.remove_entry(&EntryId { segment, number }.place())?;
                 queued += 1;

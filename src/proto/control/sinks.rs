@@ -7,7 +7,7 @@ use super::secret::Secret;
 use super::{Applied, Bucket, Refused, State};
 use crate::kv::bucket::{self, Kind};
 use crate::kv::key;
-use crate::log::book::Log;
+use crate::log::backlog::Log;
 use crate::log::entry::{LOG_BIT, SinkId, Sinks};
 use crate::log::sink::{BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket};
 use ringfort_base::codec::Blob;

@@ -25,13 +25,13 @@ pub enum DiagnosisRequest {
     KeepCrash(Blob),
     Inside,
     Lines(Box<LinesRequest>),
-    /// How far do you keep this book of mine?
-    BookEnd {
-        book: String,
+    /// How far do you keep this log of mine?
+    LogEnd {
+        log: String,
     },
-    /// Keep these lines of this book of mine, in order.
+    /// Keep these lines of this log of mine, in order.
     KeepLines {
-        book: String,
+        log: String,
         /// Lines as they are written.
         lines: Vec<Blob>,
     },
@@ -52,15 +52,15 @@ pub enum DiagnosisRequest {
         /// Wall milliseconds up to which.
         until_ms: u64,
     },
-    /// The last lines of a book.
-    BookTail {
+    /// The last lines of a log.
+    LogTail {
         /// Of this node, from the black box; of the asked one itself where none is named.
         of: Option<NodeId>,
-        book: String,
+        log: String,
         /// At most so many.
         lines_max: u32,
     },
-    /// Whose books do you keep?
+    /// Whose logs do you keep?
     Boxes,
     /// Crash reports that you keep and that say something, in short.
     FindCrashes(filter::Search),
@@ -116,7 +116,7 @@ pub struct LinesFound {
     pub reached: Option<u64>,
     /// Lines that could not be read.
     pub damaged: u64,
-    /// The last line of that book, whatever it says.
+    /// The last line of that log, whatever it says.
     pub last: Option<Key>,
 }
 
@@ -133,8 +133,8 @@ pub enum DiagnosisResponse {
     Nothing,
     Inside(Blob),
     Lines(Box<LinesFound>),
-    /// The stamp of the last line that is kept of a book; none where nothing is.
-    BookEnd(Option<u64>),
+    /// The stamp of the last line that is kept of a log; none where nothing is.
+    LogEnd(Option<u64>),
     LevelSet,
     /// It is not done, for this reason.
     Refused(String),
@@ -143,8 +143,8 @@ pub enum DiagnosisResponse {
     /// What changed, newest first, a line each.
     Timeline(Vec<Blob>),
     /// Lines as they are written, oldest first.
-    BookTail(Vec<Blob>),
-    /// Whose books are kept, a JSON object each.
+    LogTail(Vec<Blob>),
+    /// Whose logs are kept, a JSON object each.
     Boxes(Vec<Blob>),
     /// Reports in short that say it, a JSON object each.
     CrashesFound {

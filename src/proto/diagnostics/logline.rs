@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{BOOK_LINE_BYTES_MAX, LOG_FIELD_BYTES_MAX, LOG_TARGET_BYTES_MAX};
+use ringfort_base::limits::{LOG_FIELD_BYTES_MAX, LOG_LINE_BYTES_MAX, LOG_TARGET_BYTES_MAX};
 
 pub mod filter;
 pub mod merge;
@@ -161,13 +161,13 @@ impl Record {
         Key { stamp: self.stamp, node: self.node, n: self.n }
     }
 
-    /// The line, without a newline; at most [`BOOK_LINE_BYTES_MAX`] bytes. What is too long is cut, with a word.
+    /// The line, without a newline; at most [`LOG_LINE_BYTES_MAX`] bytes. What is too long is cut, with a word.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = self.clone();
         record.fit(LOG_MESSAGE_BYTES_MAX, LOG_FIELD_BYTES_MAX);
         let line = serde_json::to_vec(&record).unwrap_or_default();
-        if line.len() <= BOOK_LINE_BYTES_MAX {
+        if line.len() <= LOG_LINE_BYTES_MAX {
             return line;
         }
         // Each byte may be six when it is escaped.
@@ -193,7 +193,7 @@ impl Record {
     /// Reverses [`Self::encode`]; `None` for what is none, or too long.
     #[must_use]
     pub fn parse(line: &[u8]) -> Option<Self> {
-        if line.len() > BOOK_LINE_BYTES_MAX {
+        if line.len() > LOG_LINE_BYTES_MAX {
             return None;
         }
         serde_json::from_slice(line).ok()

@@ -23,7 +23,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::log::book::Log;
+use ringfort_proto::log::backlog::Log;
 use ringfort_proto::log::entry::Addressees;
 use ringfort_proto::message::Ended;
 use ringfort_proto::site::exchange;

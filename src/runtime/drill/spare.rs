@@ -17,7 +17,7 @@ pub(super) fn look(text: &str) {
     }
 }
 
-/// Whether nothing is sent to those who keep this node's books, and no figures are looked at.
+/// Whether nothing is sent to those who keep this node's logs, and no figures are looked at.
 #[must_use]
 pub fn skips_blackbox() -> bool {
     NO_BOX.load(Ordering::Relaxed)

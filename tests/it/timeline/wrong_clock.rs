@@ -10,7 +10,7 @@ use ringfort::proto::diagnostics::logline::Record;
 use ringfort::proto::diagnostics::logline::stamp::Stamp;
 use ringfort::store::crashes::CRASHES_PER_NODE_MAX;
 use ringfort::store::crashes::Crashes;
-use ringfort::store::logbook::{Bounds, Writer};
+use ringfort::store::log_file::{Bounds, Writer};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;

@@ -7,7 +7,7 @@ use super::merge::{Direction, Part};
 use super::stamp::Stamp;
 use super::{Key, Level, Record, head, merge, path_mark, target_marks, text};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::BOOK_LINE_BYTES_MAX;
+use ringfort_base::limits::LOG_LINE_BYTES_MAX;
 
 fn record(stamp: u64, node: u64, n: u64) -> Record {
     Record {
@@ -60,7 +60,7 @@ fn whatever_is_said_fits_a_line() {
             long.spans.push(byte.repeat(5000));
         }
         let line = long.encode();
-        assert!(line.len() <= BOOK_LINE_BYTES_MAX, "{} of {byte:?}", line.len());
+        assert!(line.len() <= LOG_LINE_BYTES_MAX, "{} of {byte:?}", line.len());
         let read = Record::parse(&line).unwrap();
         assert!(read.message.contains("bytes in all)") && head(&line).is_some(), "{}", read.message);
     }

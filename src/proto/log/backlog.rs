@@ -57,7 +57,7 @@ pub struct Count {
 }
 
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct Backlog {
     logs: BTreeMap<BucketId, Log>,
     /// An entry may come before the news of its log. Only an unknown log below this id is a removed one.
     next_log: Option<BucketId>,
@@ -82,7 +82,7 @@ pub struct Book {
     set_back: BTreeMap<Item, u64>,
 }
 
-impl Book {
+impl Backlog {
     /// Follows the control state and the members. `leads` has the time from which a newly led partition may be sent.
     pub fn arrange(
         &mut self,

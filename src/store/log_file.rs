@@ -1,6 +1,6 @@
-//! A book: lines in bounded segments in a directory of their own, with an index of time, level and marks for each block of
+//! A log: lines in bounded segments in a directory of their own, with an index of time, level and marks for each block of
 //! them. One owner appends ([`Writer`]); anyone reads ([`Reader`]), also another process, also while no writer is there.
-//! What a line says is its caller's affair; the book asks it for a [`Mark`] only.
+//! What a line says is its caller's affair; the log asks it for a [`Mark`] only.
 //!
 //! A line's position is the number of bytes of all lines ever written before it. Segments are named by the position of
 //! their first line, so positions stay what they are when the oldest segment goes.
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use crate::data_dir;
-use ringfort_base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX};
+use ringfort_base::limits::{LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX};
 
 pub mod block;
 pub mod read;
@@ -29,7 +29,7 @@ mod tests;
 use block::Block;
 use read::Reader;
 
-/// What a book knows of a line.
+/// What a log knows of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Mark {
     /// Orders lines in time.
@@ -43,7 +43,7 @@ pub struct Mark {
 /// Reads a line's mark; `None` for a line that is damaged.
 pub type ReadMark = fn(&[u8]) -> Option<Mark>;
 
-/// How large a book becomes.
+/// How large a log becomes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     /// Bytes of a segment.
@@ -69,7 +69,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Opens a book, or begins one. Cuts off a torn last line; makes what is missing of the index.
+    /// Opens a log, or begins one. Cuts off a torn last line; makes what is missing of the index.
     ///
     /// # Errors
     /// Of the operating system.
@@ -92,14 +92,14 @@ impl Writer {
     /// `InvalidInput` for a line that is too long, empty, or has a newline in it; else of the operating system: the lines
     /// since the last flush may be lost.
     pub fn append(&mut self, mark: &Mark, line: &[u8]) -> io::Result<u64> {
-        if line.is_empty() || line.len() > BOOK_LINE_BYTES_MAX || line.contains(&b'\n') {
+        if line.is_empty() || line.len() > LOG_LINE_BYTES_MAX || line.contains(&b'\n') {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let length = line.len() + 1;
         if self.segment_bytes() + length as u64 > self.bounds.segment_bytes && self.open.end() > 0 {
             self.rotate()?;
         }
-        if self.open.bytes as usize + length > BOOK_BLOCK_BYTES && self.open.bytes > 0 {
+        if self.open.bytes as usize + length > LOG_BLOCK_BYTES && self.open.bytes > 0 {
             self.end_block()?;
         }
         let at = self.position();
@@ -138,7 +138,7 @@ impl Writer {
         self.base + self.segment_bytes()
     }
 
-    /// Somebody who reads this book.
+    /// Somebody who reads this log.
     #[must_use]
     pub fn reader(&self) -> Reader {
         Reader::new(self.dir.clone(), self.read)
@@ -202,7 +202,7 @@ fn reopen(dir: &Path, base: u64, read: ReadMark) -> io::Result<(File, File, Bloc
         log.set_len(u64::from(end))?;
     }
     let open = match blocks.last() {
-        Some(last) if (last.bytes as usize) < BOOK_BLOCK_BYTES / 2 => blocks.pop(),
+        Some(last) if (last.bytes as usize) < LOG_BLOCK_BYTES / 2 => blocks.pop(),
         Some(_) | None => None,
     };
     let index = write_index(dir, base, &blocks)?;

@@ -1,17 +1,17 @@
-//! Limits of the books: the log, the timeline, and what is kept of other nodes' books.
+//! Limits of the logs: the log, the timeline, and what is kept of other nodes' logs.
 
 use std::time::Duration;
 
-/// Bytes of one line of a book: a message of a screen or two with its fields, a backtrace's worth at most.
-pub const BOOK_LINE_BYTES_MAX: usize = 32 * 1024;
-/// Bytes after which a block of a book ends: one read of a disk, some hundred lines of which all are skipped at once.
-pub const BOOK_BLOCK_BYTES: usize = 64 * 1024;
-/// Bytes of one segment of a book: this much of the oldest lines goes when there is no room for more.
-pub const BOOK_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
-/// Lines of one page of a book: what somebody scrolls through.
-pub const BOOK_PAGE_LINES_MAX: usize = 1000;
-/// Bytes of one page of a book: with others of its kind it still fits a frame between nodes.
-pub const BOOK_PAGE_BYTES_MAX: usize = 1024 * 1024;
+/// Bytes of one line of a log: a message of a screen or two with its fields, a backtrace's worth at most.
+pub const LOG_LINE_BYTES_MAX: usize = 32 * 1024;
+/// Bytes after which a block of a log ends: one read of a disk, some hundred lines of which all are skipped at once.
+pub const LOG_BLOCK_BYTES: usize = 64 * 1024;
+/// Bytes of one segment of a log: this much of the oldest lines goes when there is no room for more.
+pub const LOG_SEGMENT_BYTES: u64 = 8 * 1024 * 1024;
+/// Lines of one page of a log: what somebody scrolls through.
+pub const LOG_PAGE_LINES_MAX: usize = 1000;
+/// Bytes of one page of a log: with others of its kind it still fits a frame between nodes.
+pub const LOG_PAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Bytes of one field of a line, and of one span.
 pub const LOG_FIELD_BYTES_MAX: usize = 1024;
@@ -24,7 +24,7 @@ pub const LOG_AHEAD_MS_MAX: u64 = 60_000;
 /// Lines of a page where nobody says: about what a screen or two show.
 pub const LOG_PAGE_LINES: usize = 200;
 
-/// Nodes whose books one node keeps: two are its own part, others were when the layout was another.
+/// Nodes whose logs one node keeps: two are its own part, others were when the layout was another.
 pub const BOXES_MAX: usize = 8;
 /// Bytes that one node keeps of another: what a small machine can spare. Its log, timeline and figures are in it, their
 /// indexes, and its crash reports.

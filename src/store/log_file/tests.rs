@@ -1,4 +1,4 @@
-//! Books on a real disk: pages, bounds, torn and damaged lines, indexes that are gone.
+//! Logs on a real disk: pages, bounds, torn and damaged lines, indexes that are gone.
 
 use std::fs;
 use std::fs::OpenOptions;

@@ -1,5 +1,5 @@
-//! Reads a book page by page, forward and backward. Knows the directory only: it holds nothing of the writer's, so that it
-//! works in another process, and for the book of a node that is gone.
+//! Reads a log page by page, forward and backward. Knows the directory only: it holds nothing of the writer's, so that it
+//! works in another process, and for the log of a node that is gone.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,12 @@ use std::time::Instant;
 use std::{fs, io};
 
 use crate::disk::{DiskFile, read_exact_at};
-use crate::logbook::block::Block;
-use crate::logbook::{Mark, ReadMark, block, index_path, log_path};
-use ringfort_base::limits::{BOOK_BLOCK_BYTES, BOOK_LINE_BYTES_MAX, BOOK_PAGE_BYTES_MAX, BOOK_PAGE_LINES_MAX};
+use crate::log_file::block::Block;
+use crate::log_file::{Mark, ReadMark, block, index_path, log_path};
+use ringfort_base::limits::{LOG_BLOCK_BYTES, LOG_LINE_BYTES_MAX, LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES_MAX};
 use ringfort_base::time;
 
-/// Who reads a book.
+/// Who reads a log.
 #[derive(Debug, Clone)]
 pub struct Reader {
     dir: PathBuf,
@@ -53,8 +53,8 @@ impl Default for Want {
             until: u64::MAX,
             level_max: u8::MAX,
             marks: 0,
-            lines_max: BOOK_PAGE_LINES_MAX,
-            bytes_max: BOOK_PAGE_BYTES_MAX,
+            lines_max: LOG_PAGE_LINES_MAX,
+            bytes_max: LOG_PAGE_BYTES_MAX,
             deadline: None,
         }
     }
@@ -97,7 +97,7 @@ pub struct Page {
     pub lines: Vec<Line>,
     /// Where to go on, in the same direction.
     pub next: u64,
-    /// Whether the book's end, or its beginning, was reached.
+    /// Whether the log's end, or its beginning, was reached.
     pub ended: bool,
     /// Lines that could not be read, among those that were looked at.
     pub damaged: u64,
@@ -130,7 +130,7 @@ impl Page {
 }
 
 impl Reader {
-    /// The directory need not be there: a book that nobody began is empty.
+    /// The directory need not be there: a log that nobody began is empty.
     #[must_use]
     pub fn new(dir: PathBuf, read: ReadMark) -> Self {
         Self { dir, read }
@@ -170,7 +170,7 @@ impl Reader {
         Ok(page)
     }
 
-    /// The lines with the highest stamps. After a clock went back, those are not the last ones in the book, and
+    /// The lines with the highest stamps. After a clock went back, those are not the last ones in the log, and
     /// a caller who goes on below [`Page::reached`] would skip them.
     ///
     /// # Errors
@@ -182,7 +182,7 @@ impl Reader {
         while !ended && page.is_full(&Want { deadline: None, ..*want }) {
             let Some(lowest) = page.lines.iter().map(|line| line.mark.stamp).min() else { break };
             page.reached = lowest;
-            // In a book that is in order, the index answers this.
+            // In a log that is in order, the index answers this.
             let higher = Want { since: lowest.saturating_add(1), ..*want };
             let more = self.page(ReadFrom::Before(before), &higher, sieve)?;
             if more.lines.is_empty() {
@@ -215,7 +215,7 @@ impl Reader {
         Ok(last.saturating_add(bytes))
     }
 
-    /// Bytes of lines in the book.
+    /// Bytes of lines in the log.
     ///
     /// # Errors
     /// Of the operating system.
@@ -408,7 +408,7 @@ pub fn blocks(dir: &Path, base: u64, log: &File, read: ReadMark) -> io::Result<V
 /// longer than any line is a block of its own: it is damaged.
 fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
     let left = usize::try_from(size.saturating_sub(u64::from(at))).unwrap_or(usize::MAX);
-    let mut bytes = vec![0; left.min(BOOK_BLOCK_BYTES.max(BOOK_LINE_BYTES_MAX + 1))];
+    let mut bytes = vec![0; left.min(LOG_BLOCK_BYTES.max(LOG_LINE_BYTES_MAX + 1))];
     let mut filled = 0;
     while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
         match log.read_at(rest, u64::from(at) + filled as u64)? {
@@ -418,6 +418,6 @@ fn next_block(log: &File, at: u32, size: u64) -> io::Result<Option<u32>> {
     }
     bytes.truncate(filled);
     let whole = bytes.iter().rposition(|byte| *byte == b'\n').map(|last| last + 1);
-    let found = whole.or_else(|| (filled > BOOK_LINE_BYTES_MAX).then_some(filled));
+    let found = whole.or_else(|| (filled > LOG_LINE_BYTES_MAX).then_some(filled));
     Ok(found.and_then(|bytes| u32::try_from(bytes).ok()).filter(|bytes| *bytes > 0))
 }

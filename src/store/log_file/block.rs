@@ -5,7 +5,7 @@
 //! offset u32 │ bytes u32 │ lines u32 │ levels u8 │ 0 ×11 │ stamp_min u64 │ stamp_max u64 │ marks u128 │ 0 ×4 │ crc32c u32
 //! ```
 
-use crate::logbook::Mark;
+use crate::log_file::Mark;
 use ringfort_base::checksum;
 
 /// Bytes of an entry.
