@@ -273,8 +273,8 @@ pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> 
                 "{settled} settled, {both} written to old and new owners, {read_next} read from the new ones as well"
             ),
         ),
-        row("buckets that always read the newest value", standing(&ring, "strict")),
-        row("buckets that may read older values", standing(&ring, "weak")),
+        row("buckets that always read the newest value", health(&ring, "strict")),
+        row("buckets that may read older values", health(&ring, "weak")),
         row("copying", handoff(&ring)),
     ]);
     if ring.get("pause").is_some_and(|pause| !pause.is_null()) {
@@ -330,7 +330,7 @@ async fn order_ring(client: &Client, order: &RingOrder) -> Done {
     Ok(())
 }
 
-fn standing(ring: &Value, of: &str) -> String {
+fn health(ring: &Value, of: &str) -> String {
     let [whole, below, lost] = ["whole", "below", "lost"].map(|word| cell(ring, &format!("/{of}/{word}")));
     match ring.get(of) {
         Some(Value::Object(_)) => format!(

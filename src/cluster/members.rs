@@ -31,7 +31,7 @@ use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::LoadReport;
-use ringfort_runtime::cluster::status::{Sight, drain_of};
+use ringfort_runtime::cluster::status::{PeerStatuses, drain_of};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::drill::spare;
@@ -188,10 +188,10 @@ impl Membership {
     /// All nodes that are not removed, in order.
     #[must_use]
     pub fn list(&self) -> Vec<MemberView> {
-        let (state, sight) = (self.control.state(), self.cluster.sight());
+        let (state, peer_status) = (self.control.state(), self.cluster.peer_status());
         let voters = self.control.group.voters();
         let there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
-        there.map(|(id, member)| self.member_view(*id, member, sight.get(id), voters.contains(id))).collect()
+        there.map(|(id, member)| self.member_view(*id, member, peer_status.get(id), voters.contains(id))).collect()
     }
 
     fn member_view(&self, id: NodeId, member: &Member, seen: Option<&PeerState>, voter: bool) -> MemberView {
@@ -369,8 +369,8 @@ impl Gossiper {
                     if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms()) {
                         tracing::debug!(%from, ?ignored, "gossip was not taken");
                     }
-                    if let Some(standing) = self.detector.news_of(from).and_then(|news| news.standing) {
-                        self.membership.cluster.note_durable_positions(from, standing);
+                    if let Some(durable_positions) = self.detector.news_of(from).and_then(|news| news.durable_positions) {
+                        self.membership.cluster.note_durable_positions(from, durable_positions);
                     }
                 }
                 () = tokio::time::sleep(timer) => self.detector.handle_timeout(now_ms()),
@@ -448,7 +448,7 @@ impl Gossiper {
             requests_per_s: figures.requests_per_s,
             disk: figures.disk,
             handoff: figures.handoff,
-            standing: self.membership.durability.durable_positions(),
+            durable_positions: self.membership.durability.durable_positions(),
             wall_ms: figures.wall_ms,
             alarms: self.membership.cluster.own_alarms(),
             // Whom it sees changes sooner than the rest, and the others compare it with what they see.
@@ -490,17 +490,17 @@ impl Gossiper {
 
     /// Shows what is seen, where it changed.
     fn show(&mut self) {
-        let sight: Sight = self.detector.view().map(|(node, seen)| (node, seen.clone())).collect();
-        self.remember(&sight);
-        self.membership.cluster.publish_sight(sight);
+        let peer_status: PeerStatuses = self.detector.view().map(|(node, seen)| (node, seen.clone())).collect();
+        self.remember(&peer_status);
+        self.membership.cluster.publish_peer_status(peer_status);
     }
 
     /// Notes who is seen differently now.
-    fn remember(&self, sight: &Sight) {
-        let shown = self.membership.cluster.sight();
+    fn remember(&self, peer_status: &PeerStatuses) {
+        let shown = self.membership.cluster.peer_status();
         let mut past = self.membership.past.lock();
-        past.retain(|node, _| sight.contains_key(node));
-        for (node, seen) in sight {
+        past.retain(|node, _| peer_status.contains_key(node));
+        for (node, seen) in peer_status {
             if shown.get(node).is_some_and(|before| (before.status, before.reason) == (seen.status, seen.reason)) {
                 continue;
             }

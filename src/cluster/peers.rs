@@ -127,9 +127,10 @@ impl RaftLane for Lanes {
                 CallError::NotSent(_) | CallError::Busy => LaneError::NotSent,
                 CallError::Lost | CallError::TimedOut | CallError::Failed => LaneError::NoAnswer,
             })?;
-            let Vouched { standing, body } = Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
-            if let Some((cluster, standing)) = self.cluster.get().zip(standing) {
-                cluster.note_durable_positions(to, standing);
+            let Vouched { durable_positions, body } =
+                Vouched::decode(&answer).map_err(|_unreadable| LaneError::NoAnswer)?;
+            if let Some((cluster, durable_positions)) = self.cluster.get().zip(durable_positions) {
+                cluster.note_durable_positions(to, durable_positions);
             }
             Ok(body.0.to_vec())
         })

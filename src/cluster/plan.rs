@@ -249,7 +249,7 @@ impl Ring {
             return Some(MayReturn::IsUp);
         }
         let not_looked = Some(MayReturn::TooEarly { watched_ms: 0 });
-        self.cluster.sight().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
+        self.cluster.peer_status().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
     }
 
     /// Whoever is removed is refused for ever: a machine that only restarts would be lost by it.

@@ -35,13 +35,13 @@ impl Membership {
     /// this node is, unless it says another zone.
     #[must_use]
     pub fn nodes_for(&self, device: Option<IpAddr>, zone: Option<&str>) -> Vec<DeviceNode> {
-        let (state, sight, me) = (self.control.state(), self.cluster.sight(), self.cluster.who.node);
+        let (state, peer_status, me) = (self.control.state(), self.cluster.peer_status(), self.cluster.who.node);
         let mine = state.member(me).map_or(&[][..], |member| &member.addresses);
         let serves = |node: NodeId, member: &Member| {
             if node != me && !is_reached(member.url.as_deref()?, &member.addresses, mine) {
                 return None;
             }
-            let load = if node == me { self.own_load()? } else { load_of(sight.get(&node)?)? };
+            let load = if node == me { self.own_load()? } else { load_of(peer_status.get(&node)?)? };
             candidate(node, member, load)
         };
         let mut candidates: Vec<_> = there(&state).filter_map(|(node, member)| serves(node, member)).collect();

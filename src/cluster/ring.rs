@@ -13,7 +13,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
-use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, standing};
+use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, health_of};
 use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
 use ringfort_proto::control::members::Member;
 use ringfort_runtime::Runtime;
@@ -221,7 +221,7 @@ impl Ring {
     pub fn view(&self) -> RingView {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
-        let stands = standing(layout, &self.cluster.live(), &view.state.user_numbers());
+        let stands = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
         let partition = |((id, assignment), stands): ((PartitionId, &Assignment), &PartitionHealth)| {
             let next = assignment.next.as_ref().map(|next| list_view(&next.list));
             let (strict, weak) = (stands.strict.map(in_word), stands.weak.map(in_word));
@@ -309,8 +309,8 @@ impl Subsystem for Ring {
     }
 }
 
-fn in_word(standing: Health) -> &'static str {
-    match standing {
+fn in_word(health: Health) -> &'static str {
+    match health {
         Health::Whole => "whole",
         Health::Below => "below",
         Health::Lost => "lost",
@@ -319,9 +319,9 @@ fn in_word(standing: Health) -> &'static str {
 
 fn counts(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCounts> {
     let (mut counts, mut any) = (HealthCounts::default(), false);
-    for standing in all.flatten() {
+    for health in all.flatten() {
         any = true;
-        *match standing {
+        *match health {
             Health::Whole => &mut counts.whole,
             Health::Below => &mut counts.below,
             Health::Lost => &mut counts.lost,

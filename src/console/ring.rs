@@ -138,7 +138,7 @@ struct View {
 /// The partition that was pointed at.
 struct Chosen {
     partition: PartitionView,
-    standing: &'static str,
+    health: &'static str,
     owners: Vec<Owner>,
 }
 
@@ -233,7 +233,7 @@ fn of_partition(partition: &PartitionView, names: &BTreeMap<NodeId, String>, liv
         comes,
     };
     let owners = partition.now.owners.iter().map(|id| owner(id, false)).chain(come.map(|id| owner(id, true)));
-    Chosen { owners: owners.collect(), standing: draw::worst(partition), partition: partition.clone() }
+    Chosen { owners: owners.collect(), health: draw::worst(partition), partition: partition.clone() }
 }
 
 /// How many may be lost, in words.

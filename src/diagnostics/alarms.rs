@@ -441,9 +441,10 @@ impl Alarms {
     }
 
     fn of_members(&self, state: &State) -> Vec<Finding> {
-        let (sight, called, mut found, mut doubts) = (self.cluster.sight(), self.called(), Vec::new(), BTreeMap::new());
+        let (peer_status, called, mut found, mut doubts) =
+            (self.cluster.peer_status(), self.called(), Vec::new(), BTreeMap::new());
         for (node, member) in state.members.iter().filter(|(_, member)| member.state != MemberState::Removed) {
-            if let Some(seen) = sight.get(node).filter(|_| *node != self.cluster.who.node) {
+            if let Some(seen) = peer_status.get(node).filter(|_| *node != self.cluster.who.node) {
                 let told = self.ends.end_told(*node, seen);
                 if self.ends.is_rescued(*node, seen) {
                     found.push(of_loop(*node, member, told.as_deref().unwrap_or_default()));
@@ -470,7 +471,7 @@ impl Alarms {
             let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);
             Some((*node, ahead))
         };
-        let clocks: Vec<(NodeId, i64)> = self.cluster.sight().iter().filter_map(ahead).chain([(me, 0)]).collect();
+        let clocks: Vec<(NodeId, i64)> = self.cluster.peer_status().iter().filter_map(ahead).chain([(me, 0)]).collect();
         let jumped = self.clock.jumped_ms().map(|jumped_ms| of_jump(me, &self.cluster.who.name, jumped_ms));
         let is_told = |node| node == me && jumped.is_some();
         let wrong = judge::skewed(&clocks, me);

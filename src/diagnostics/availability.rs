@@ -147,14 +147,14 @@ impl Availability {
 
     /// Why some data cannot be read or written through this machine now.
     fn obstacle(&self) -> Option<String> {
-        let (state, sight, health) = (self.control.state(), self.cluster.sight(), self.disk.health());
+        let (state, peer_status, health) = (self.control.state(), self.cluster.peer_status(), self.disk.health());
         if state.unfinished_restores().any(|restore| !restore.closed.is_empty()) {
             return Some("a restore kept buckets closed".to_owned());
         }
         if !self.sinks.full_logs().is_empty() {
             return Some("a change log was full, so its bucket took no writes".to_owned());
         }
-        let cannot_write = |node: &NodeId| match sight.get(node).and_then(|seen| seen.news.as_ref()) {
+        let cannot_write = |node: &NodeId| match peer_status.get(node).and_then(|seen| seen.news.as_ref()) {
             _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
             news => news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
         };

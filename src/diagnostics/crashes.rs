@@ -294,7 +294,7 @@ impl CrashReports {
         ResponseFrame {
             view: self.control.view().index,
             steady_ms,
-            standing: None,
+            durable_positions: None,
             floor: 0,
             purged: None,
             stamp: self.cluster.stamp(),

@@ -113,8 +113,8 @@ impl SharedState {
         let entries = |count: usize| (Some(count as u64), None);
         match id {
             Id::Values => (None, Some(self.store.index_bytes())),
-            Id::Liveness => entries(self.cluster.sight().len()),
-            Id::News => entries(self.cluster.sight().values().filter(|seen| seen.news.is_some()).count()),
+            Id::Liveness => entries(self.cluster.peer_status().len()),
+            Id::News => entries(self.cluster.peer_status().values().filter(|seen| seen.news.is_some()).count()),
             Id::Hints => {
                 let hints = &self.cluster.hints;
                 entries(hints.nodes().into_iter().map(|node| hints.waiting(node).0).sum())
@@ -154,9 +154,9 @@ impl SharedState {
                 lacks.map_or(all, |found| format!("{} {}", found.cause, found.to_do))
             }
             Kind::Gossip => {
-                let sight = self.cluster.sight();
-                let good = sight.values().filter(|seen| seen.link == Link::Good).count();
-                match sight.len() {
+                let peer_status = self.cluster.peer_status();
+                let good = peer_status.values().filter(|seen| seen.link == Link::Good).count();
+                match peer_status.len() {
                     0 => "there is no other node to talk to".to_owned(),
                     others => format!("{good} of {others} other nodes are reached from here"),
                 }

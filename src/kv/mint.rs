@@ -56,10 +56,10 @@ impl Version {
             let key = Blob(place.user_key().to_vec().into());
             return Change::of_record(key, (self.stamp, self.dot), Cause::Write(update.op), time::wall_ms());
         }
-        let standing = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
+        let stored = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
         Change {
             key: Blob(place.user_key().to_vec().into()),
-            version: standing.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
+            version: stored.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
             replaces: self.replaces.clone(),
             cause: Cause::Write(update.op),
             logged_ms: time::wall_ms(),

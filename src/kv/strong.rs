@@ -319,9 +319,9 @@ impl Strong {
 
     /// Another node that proposes for a contended key; none if this one does.
     fn first_owner(&self, place: &IndexKey) -> Option<NodeId> {
-        let ((rules, _), sight, me) =
-            (rules_of(&self.control.view(), place)?, self.cluster.sight(), self.cluster.who.node);
-        let is_up = |node| sight.get(&node).is_some_and(|peer| peer.status == Status::Up);
+        let ((rules, _), peer_status, me) =
+            (rules_of(&self.control.view(), place)?, self.cluster.peer_status(), self.cluster.who.node);
+        let is_up = |node| peer_status.get(&node).is_some_and(|peer| peer.status == Status::Up);
         let is_live =
             |node: &NodeId| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node));
         rules.reads.owners.into_iter().find(is_live).filter(|first| *first != me)

@@ -99,9 +99,10 @@ pub(crate) fn assemble(
     let no_entropy = |source| NodeOpenError::Io { doing: "asking for randomness", source };
     let who = Who { cluster: identity.cluster, node: identity.node, name: identity.name.clone() };
     let stopping = Stopping::default();
-    let sight = watch::Sender::default();
-    let control = Arc::new(Control::new(group, departure::remembered(&options.data), sight.subscribe()));
-    let cluster = Cluster::new(who, control.clone(), stopping.clone(), marks, memory, sight).map_err(no_entropy)?;
+    let peer_status = watch::Sender::default();
+    let control = Arc::new(Control::new(group, departure::remembered(&options.data), peer_status.subscribe()));
+    let cluster =
+        Cluster::new(who, control.clone(), stopping.clone(), marks, memory, peer_status).map_err(no_entropy)?;
     let cluster = Arc::new(cluster);
     let runtime = &Runtime {
         addresses: Arc::default(),

@@ -38,7 +38,7 @@ pub fn keep_all(node: &Node) {
     kept("surveys", &node.repair, Repair::run_surveys);
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
-    kept("standing", &node.durability, Durability::run);
+    kept("durability", &node.durability, Durability::run);
     kept("tombstones", &node.repair, Repair::run_purges);
     let stopping = node.stopping.clone();
     kept("clock", &node.clock, move |clock| clock.run(stopping.clone()));

@@ -53,10 +53,11 @@ impl Node {
                 (None, 0, Response::Refused(Why::NotYet))
             }
         };
-        let (view, steady_ms, standing) =
+        let (view, steady_ms, durable_positions) =
             (self.control.view().index, time::steady_ms().0, self.durability.durable_positions());
         let purged = partition.and_then(|partition| self.store.purged(partition));
-        ResponseFrame { view, steady_ms, standing, floor, purged, stamp: self.cluster.stamp(), response }.encode()
+        ResponseFrame { view, steady_ms, durable_positions, floor, purged, stamp: self.cluster.stamp(), response }
+            .encode()
     }
 
     /// This node's floor. Whoever asks for objects would not store what was read below its own.

@@ -378,7 +378,7 @@ pub struct ResponseFrame {
     pub view: u64,
     pub steady_ms: u64,
     /// How far its journals are durable; none where it is in doubt about them.
-    pub standing: Option<DurablePositions>,
+    pub durable_positions: Option<DurablePositions>,
     /// Its floor of the partition that was asked about, before it read what it tells.
     pub floor: u64,
     /// The highest stamp of what was purged there, as far as it knows.
@@ -497,8 +497,8 @@ travels!(Notice, WORD, |_| 0);
 /// What is answered on the control lane, with what the node says of itself: that layer knows of the group only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vouched {
-    /// See [`ResponseFrame::standing`].
-    pub standing: Option<DurablePositions>,
+    /// See [`ResponseFrame::durable_positions`].
+    pub durable_positions: Option<DurablePositions>,
     pub body: Blob,
 }
 
@@ -567,7 +567,7 @@ mod tests {
         let answer = ResponseFrame {
             view: 1,
             steady_ms: 2,
-            standing: None,
+            durable_positions: None,
             floor: 3,
             purged: None,
             stamp: 4,
@@ -581,7 +581,7 @@ mod tests {
         let answer = ResponseFrame {
             view: 1,
             steady_ms: 2,
-            standing: None,
+            durable_positions: None,
             floor: 3,
             purged: Some(Stamp(4)),
             stamp: 5,

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::hints::Hints;
 use crate::cluster::status::OwnReport;
-use crate::cluster::status::Sight;
+use crate::cluster::status::PeerStatuses;
 use crate::cluster::status::drain_of;
 use crate::cluster::view::{EndedBy, Lane, NotAnswered, View, Waiting, Wire};
 use crate::control::Control;
@@ -82,7 +82,7 @@ pub struct Cluster {
     report: Mutex<OwnReport>,
     pub hints: Hints,
     /// What is seen of the others.
-    sight: watch::Sender<Arc<Sight>>,
+    peer_status: watch::Sender<Arc<PeerStatuses>>,
     /// By how many milliseconds this node's clock is behind the median, where that is worth an alarm; else 0.
     pub behind_ms: AtomicU64,
     forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
@@ -111,7 +111,7 @@ impl Cluster {
         stopping: Stopping,
         marks: MarksFile,
         memory: MemoryFile,
-        sight: watch::Sender<Arc<Sight>>,
+        peer_status: watch::Sender<Arc<PeerStatuses>>,
     ) -> std::io::Result<Self> {
         Ok(Self {
             who,
@@ -127,7 +127,7 @@ impl Cluster {
             is_whole: AtomicBool::new(false),
             met: AtomicBool::new(false),
             report: Mutex::default(),
-            sight,
+            peer_status,
             behind_ms: AtomicU64::new(0),
             forwards: Mutex::default(),
             next_job: AtomicU64::new(rng::nonzero_u64()?),
@@ -215,8 +215,8 @@ impl Cluster {
                     let answer = ResponseFrame::decode(&bytes).map_err(|_unreadable| NotAnswered::Silent)?;
                     this.hear_stamp(answer.stamp);
                     // Before anybody counts it.
-                    if let Some(standing) = answer.standing {
-                        this.note_durable_positions(to, standing);
+                    if let Some(durable_positions) = answer.durable_positions {
+                        this.note_durable_positions(to, durable_positions);
                     }
                     Ok(answer)
                 }
@@ -238,7 +238,11 @@ impl Cluster {
     /// Whether a node is this one, or not known to have failed or stopped.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.who.node
-            || self.sight.borrow().get(&node).is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
+            || self
+                .peer_status
+                .borrow()
+                .get(&node)
+                .is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
     }
 
     /// The owners of a place that are up, in the same order on all nodes.
@@ -295,8 +299,8 @@ impl Cluster {
 
     /// What this node sees of the others.
     #[must_use]
-    pub fn sight(&self) -> Arc<Sight> {
-        Arc::clone(&self.sight.borrow())
+    pub fn peer_status(&self) -> Arc<PeerStatuses> {
+        Arc::clone(&self.peer_status.borrow())
     }
 
     /// An owner missed a key; it is told when it is back.
@@ -340,12 +344,12 @@ impl Cluster {
 
     /// The wall clocks of the other members. That of a dead node runs on from its last report, and still outvotes a wrong one.
     fn other_clocks(&self) -> Vec<Option<u64>> {
-        let (state, sight, steady_ms) = (self.control.state(), self.sight(), time::steady_ms().0);
+        let (state, peer_status, steady_ms) = (self.control.state(), self.peer_status(), time::steady_ms().0);
         let others = state
             .members
             .iter()
             .filter(|(node, member)| **node != self.who.node && member.state != MemberState::Removed);
-        others.map(|(node, _)| sight.get(node)?.wall_ms(steady_ms)).collect()
+        others.map(|(node, _)| peer_status.get(node)?.wall_ms(steady_ms)).collect()
     }
 
     /// The wall clock of the cluster: this node's own, unless the others outvote it.

@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::caller::Caller;
-use crate::cluster::status::Sight;
+use crate::cluster::status::PeerStatuses;
 use crate::cluster::view::{View, now_ms};
 use crate::control::catch_ups::CatchUps;
 use crate::error::NodeError;
@@ -37,14 +37,14 @@ pub struct Control {
     /// The index of `view`.
     moved: watch::Sender<u64>,
     catch_ups: CatchUps,
-    sight: watch::Receiver<Arc<Sight>>,
+    peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started: Instant,
     /// Until when the last contact with the control group counts; see [`Self::age`].
     contact_until_ms: AtomicU64,
 }
 
 impl Control {
-    pub fn new(group: Group, cast_out: OnceLock<String>, sight: watch::Receiver<Arc<Sight>>) -> Self {
+    pub fn new(group: Group, cast_out: OnceLock<String>, peer_status: watch::Receiver<Arc<PeerStatuses>>) -> Self {
         let (index, state) = group.view();
         let view = RwLock::new(Arc::new(View::new(index, state)));
         Self {
@@ -53,7 +53,7 @@ impl Control {
             view,
             moved: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
-            sight,
+            peer_status,
             started: time::mono(),
             contact_until_ms: AtomicU64::new(0),
         }
@@ -187,8 +187,8 @@ impl Control {
 
     /// A machine that is away may have missed `finish`, and could still fall back to a release below the level.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
-        let (state, sight) = (self.state(), Arc::clone(&self.sight.borrow()));
-        let mut away = sight.iter().filter(|(_, peer)| peer.status != Status::Up);
+        let (state, peer_status) = (self.state(), Arc::clone(&self.peer_status.borrow()));
+        let mut away = peer_status.iter().filter(|(_, peer)| peer.status != Status::Up);
         let Some(member) = away.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
         let why =
             format!("this needs a new format, and {} must be up for its first use; start or remove it", member.name);

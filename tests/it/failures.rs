@@ -75,12 +75,14 @@ async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) ->
     };
     let (deadline, mut seen) = (Instant::now() + TOLD_WITHIN, std::collections::BTreeSet::new());
     loop {
-        let standing = get("/v1/alarms").await;
+        let durable_positions = get("/v1/alarms").await;
         let told = get("/v1/timeline?limit=500").await;
         let entries = told["entries"].as_array().cloned().unwrap_or_default();
         let new: Vec<&Value> = entries.iter().filter(|entry| entry["at"].as_str().unwrap() >= since).collect();
         let code = |alarm: &Value| alarm["code"].as_str().map(str::to_owned);
-        seen.extend(standing["alarms"].as_array().into_iter().flatten().filter_map(|told| code(&told["alarm"])));
+        seen.extend(
+            durable_positions["alarms"].as_array().into_iter().flatten().filter_map(|told| code(&told["alarm"])),
+        );
         let raised = new.iter().filter(|entry| entry["kind"] == "alarm_raised");
         seen.extend(raised.filter_map(|entry| code(entry)));
         let missing: Vec<&String> = row.alarms.iter().filter(|code| !seen.contains(*code)).collect();

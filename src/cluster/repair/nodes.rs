@@ -123,8 +123,8 @@ impl Repair {
         let differing: Vec<(PartitionId, NodeId, u64)> = self
             .ledger
             .lock()
-            .standings()
-            .filter_map(|(partition, other, standing)| Some((partition, other, standing.differs_since_ms?)))
+            .copies()
+            .filter_map(|(partition, other, copy)| Some((partition, other, copy.differs_since_ms?)))
             .collect();
         let (since_ms, live) = (differing.iter().map(|(.., since_ms)| *since_ms).max()?, self.cluster.live());
         if differing.iter().any(|(_, other, _)| !live.contains(other)) {
@@ -165,8 +165,8 @@ impl Repair {
                 digests: mine,
             });
         }
-        let sight = self.cluster.sight();
-        let seen = sight.get(&id)?;
+        let peer_status = self.cluster.peer_status();
+        let seen = peer_status.get(&id)?;
         let news = seen.news.as_ref()?;
         Some(NodeDigests {
             is_there: self.cluster.live().contains(&id),

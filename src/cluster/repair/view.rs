@@ -143,14 +143,14 @@ impl Repair {
 
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
         let (view, me, now) = (self.control.view(), self.cluster.who.node, now_ms());
-        let standings: Vec<_> =
-            self.ledger.lock().standings().map(|(partition, other, at)| (partition, other, *at)).collect();
+        let copies: Vec<_> =
+            self.ledger.lock().copies().map(|(partition, other, at)| (partition, other, *at)).collect();
         let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);
         let mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         let surveys = self.surveys.lock();
         mine.map(|(id, assignment)| {
             let survey = surveys.get(&id);
-            let others = standings.iter().filter(|(partition, ..)| *partition == id);
+            let others = copies.iter().filter(|(partition, ..)| *partition == id);
             PartitionConvergence {
                 id,
                 owners: assignment.now.owners.clone(),

@@ -52,11 +52,11 @@ impl Alarms {
 
     /// What those that are there said last of themselves.
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
-        let (state, sight, now_ms) = (self.control.state(), self.cluster.sight(), time::wall_ms());
+        let (state, peer_status, now_ms) = (self.control.state(), self.cluster.peer_status(), time::wall_ms());
         let mut heard = self.heard.lock();
         let before = std::mem::take(&mut *heard);
         let mut told = Vec::new();
-        for (node, codes) in sight.iter().filter_map(|(node, seen)| Some((*node, said(seen)?))) {
+        for (node, codes) in peer_status.iter().filter_map(|(node, seen)| Some((*node, said(seen)?))) {
             let name = state.members.get(&node).map_or("", |member| member.name.as_str());
             for code in codes.iter() {
                 let key = Key { code, subject: Subject::Node(node) };

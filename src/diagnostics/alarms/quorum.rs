@@ -23,7 +23,7 @@ impl Alarms {
         found.extend(of_owners(state, &self.cluster.reached()));
         // A node that starts has not heard all of the others yet: they may be on their way.
         let now_ms = now_ms();
-        if self.cluster.sight().values().any(|seen| seen.is_awaited(now_ms)) {
+        if self.cluster.peer_status().values().any(|seen| seen.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }
         found

@@ -71,7 +71,7 @@ impl EventWatcher {
 
     /// Looks at the cluster whenever something may have changed, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let (mut moved, mut sights) = (self.control.moved(), self.cluster.sights());
+        let (mut moved, mut peer_status_changes) = (self.control.moved(), self.cluster.peer_status_changes());
         let mut tick = tokio::time::interval(EVENTS_TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Of what is wrong at the beginning the first look tells.
@@ -93,7 +93,7 @@ impl EventWatcher {
                     return self.timeline.record_events(events);
                 }
                 Ok(()) = moved.changed() => {}
-                Ok(()) = sights.changed() => {}
+                Ok(()) = peer_status_changes.changed() => {}
                 _at = tick.tick() => {}
             }
             let mut after = self.scene();
@@ -135,9 +135,9 @@ impl EventWatcher {
     }
 
     fn scene(&self) -> ClusterSnapshot {
-        let (state, sight, me) = (self.control.state(), self.cluster.sight(), self.cluster.who.node);
+        let (state, peer_status, me) = (self.control.state(), self.cluster.peer_status(), self.cluster.who.node);
         let member = |(node, member): (&NodeId, &Member)| {
-            let (status, reason) = match sight.get(node) {
+            let (status, reason) = match peer_status.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
                 Some(seen) => (seen.status, seen.reason),
                 None => (Status::Down, Reason::NeverHeard),

@@ -36,8 +36,8 @@ impl Backups {
         if node == self.cluster.who.node {
             return !self.attempts.0.lock().contains(&number);
         }
-        let sight = self.cluster.sight();
-        let runner = sight.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
+        let peer_status = self.cluster.peer_status();
+        let runner = peer_status.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         runner.is_none_or(|peer| {
             peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
         })

@@ -200,7 +200,7 @@ impl Presence {
 
     fn note_heard(&self, tracked: &Tracked) {
         let Some(wire) = self.cluster.wire() else { return };
-        for node in self.cluster.sight().keys() {
+        for node in self.cluster.peer_status().keys() {
             if let Some(ago) = wire.heard_ago(*node) {
                 tracked.heard_ms.lock().insert(*node, now_ms().saturating_sub(time::millis(ago)));
             }

@@ -127,7 +127,7 @@ impl SinkService {
     }
 
     async fn keep_arranged(&self, started_ms: u64) {
-        let (mut moved, mut sight) = (self.control.moved(), self.cluster.sights());
+        let (mut moved, mut peer_status) = (self.control.moved(), self.cluster.peer_status_changes());
         let mut basis = None;
         loop {
             let now = (self.control.view().index, self.members_up(), self.cluster.is_serving());
@@ -138,7 +138,7 @@ impl SinkService {
             self.limit_logs();
             tokio::select! {
                 Ok(()) = moved.changed() => {}
-                Ok(()) = sight.changed() => {}
+                Ok(()) = peer_status.changed() => {}
                 () = sleep(TICK) => {}
             }
         }

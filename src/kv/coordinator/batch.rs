@@ -218,7 +218,7 @@ mod tests {
         let frame = |response| ResponseFrame {
             view: 1,
             steady_ms: 0,
-            standing: None,
+            durable_positions: None,
             floor: 7,
             purged: None,
             stamp: 0,

@@ -65,8 +65,8 @@ impl Inbox for Post {
                     Some(group) => {
                         let body = Blob(Box::pin(group.handle(from, body)).await.into());
                         // Only now: what it says is durable is.
-                        let standing = self.node.get().and_then(|node| node.durability.durable_positions());
-                        Vouched { standing, body }.encode()
+                        let durable_positions = self.node.get().and_then(|node| node.durability.durable_positions());
+                        Vouched { durable_positions, body }.encode()
                     }
                     None => Vec::new(),
                 },

@@ -290,7 +290,7 @@ mod tests {
         Reach { journal, opened, group }
     }
 
-    fn standing(start: u64, data: Reach) -> DurablePositions {
+    fn durable_positions(start: u64, data: Reach) -> DurablePositions {
         DurablePositions { start, data: Some(data), control: None }
     }
 
@@ -298,10 +298,10 @@ mod tests {
     fn the_highest_is_remembered_over_lives_and_another_journal_replaces_it() {
         let mut memory = Memory::default();
         for (start, opened, group, known) in [(1, 0, 5, 5), (1, 0, 3, 5), (2, 7, 8, 8), (1, 0, 6, 8)] {
-            assert_eq!(memory.hear(A, standing(start, reach(1, opened, group))), None);
+            assert_eq!(memory.hear(A, durable_positions(start, reach(1, opened, group))), None);
             assert_eq!(memory.of(A).data.unwrap().reach.group, known);
         }
-        assert_eq!(memory.hear(A, standing(2, reach(2, 1, 1))), None, "it merged anew what it had lost");
+        assert_eq!(memory.hear(A, durable_positions(2, reach(2, 1, 1))), None, "it merged anew what it had lost");
         assert_eq!(memory.of(A).data.unwrap().reach, reach(2, 1, 1));
         assert_eq!((memory.of(A).control, memory.of(B)), (None, Remembered::default()));
         memory.keep(|node| node == B);
@@ -311,10 +311,10 @@ mod tests {
     #[test]
     fn a_life_that_began_below_what_is_known_is_refuted_however_far_it_comes() {
         let mut memory = Memory::default();
-        memory.hear(A, standing(4, reach(1, 0, 812)));
+        memory.hear(A, durable_positions(4, reach(1, 0, 812)));
         let known = memory.of(A);
         for group in [641, 813, 2000] {
-            assert_eq!(memory.hear(A, standing(5, reach(1, 640, group))), Some(known));
+            assert_eq!(memory.hear(A, durable_positions(5, reach(1, 640, group))), Some(known));
             assert_eq!(memory.of(A), known, "it is still known");
         }
         let control =
@@ -324,11 +324,11 @@ mod tests {
         assert_eq!((refuted.data, refuted.control.unwrap().reach.group), (None, 7), "each journal for itself");
         assert_eq!(memory.of(B).data.unwrap().start, 5);
         // The word of the life before comes late.
-        assert_eq!(memory.hear(C, standing(5, reach(1, 640, 650))), None);
-        assert_eq!(memory.hear(C, standing(4, reach(1, 0, 640))), None, "that much was there");
-        let late = memory.hear(C, standing(4, reach(1, 0, 700))).unwrap();
+        assert_eq!(memory.hear(C, durable_positions(5, reach(1, 640, 650))), None);
+        assert_eq!(memory.hear(C, durable_positions(4, reach(1, 0, 640))), None, "that much was there");
+        let late = memory.hear(C, durable_positions(4, reach(1, 0, 700))).unwrap();
         assert_eq!((late.data.unwrap().start, late.data.unwrap().reach.group), (4, 700));
-        assert_eq!(memory.hear(C, standing(5, reach(2, 1, 2))), None, "until it is made good");
+        assert_eq!(memory.hear(C, durable_positions(5, reach(2, 1, 2))), None, "until it is made good");
     }
 
     #[test]

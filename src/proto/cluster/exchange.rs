@@ -78,46 +78,46 @@ impl Ledger {
         (mine, theirs): (Root, Root),
         now_ms: u64,
     ) -> bool {
-        let standing = self.pairs.entry((partition, other)).or_default();
+        let copy = self.pairs.entry((partition, other)).or_default();
         if mine.sum == theirs.sum {
-            if let Some(since_ms) = standing.differs_since_ms {
+            if let Some(since_ms) = copy.differs_since_ms {
                 self.healed_ms = Some(now_ms.saturating_sub(since_ms));
             }
-            (standing.same_ms, standing.differs_since_ms) = (Some(now_ms), None);
+            (copy.same_ms, copy.differs_since_ms) = (Some(now_ms), None);
             return false;
         }
         let settled = mine.settled && theirs.settled;
         if settled {
-            standing.differs_since_ms.get_or_insert(now_ms);
+            copy.differs_since_ms.get_or_insert(now_ms);
         }
-        let last_ms = standing.compared_ms.max(standing.same_ms);
+        let last_ms = copy.compared_ms.max(copy.same_ms);
         let due = settled || last_ms.is_none_or(|last| now_ms >= last + BUSY_ROOT_MS);
-        let begins = due && !standing.comparing && asks(me, other, partition);
-        standing.comparing |= begins;
+        let begins = due && !copy.comparing && asks(me, other, partition);
+        copy.comparing |= begins;
         begins
     }
 
     /// A comparison has ended, whether or not it came to its end.
     pub fn ended(&mut self, other: NodeId, partition: PartitionId, ended: Option<Ended>, now_ms: u64) {
-        let Some(standing) = self.pairs.get_mut(&(partition, other)) else { return };
-        standing.comparing = false;
+        let Some(copy) = self.pairs.get_mut(&(partition, other)) else { return };
+        copy.comparing = false;
         if let Some(ended) = ended {
-            standing.compared_ms = Some(now_ms);
+            copy.compared_ms = Some(now_ms);
             if ended.differing == 0 {
                 // What the roots told was under way.
-                standing.differs_since_ms = None;
+                copy.differs_since_ms = None;
             }
         }
     }
 
     /// Pairs that have nothing to do with each other any more are forgotten.
     pub fn keep(&mut self, mut still: impl FnMut(PartitionId, NodeId) -> bool) {
-        self.pairs.retain(|(partition, other), standing| standing.comparing || still(*partition, *other));
+        self.pairs.retain(|(partition, other), copy| copy.comparing || still(*partition, *other));
     }
 
     /// All that is known.
-    pub fn standings(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
-        self.pairs.iter().map(|((partition, other), standing)| (*partition, *other, standing))
+    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, NodeId, &CopyState)> {
+        self.pairs.iter().map(|((partition, other), copy)| (*partition, *other, copy))
     }
 
     /// How long the difference lasted that was found to be healed last; none where there was none.

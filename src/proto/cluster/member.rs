@@ -20,7 +20,7 @@ use foca::{
 use crate::cluster::member::clock::{SeededRng, Timers};
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
-use crate::cluster::member::view::{Link, PeerState, Sight, Status};
+use crate::cluster::member::view::{Link, PeerState, PeerStatuses, Status};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
@@ -458,7 +458,7 @@ impl Membership {
             let heard = states.get(node).copied();
             let record = peer.record.as_ref().map(|(record, said_ms)| (record, *said_ms));
             let was_active = peer.seen.is_active();
-            peer.seen = Sight { heard, record, link: peer.link, now_ms }.after(&peer.seen);
+            peer.seen = PeerStatuses { heard, record, link: peer.link, now_ms }.after(&peer.seen);
             if was_active && !peer.seen.is_active() {
                 peer.wait_ms = millis(KNOCK_FIRST);
                 peer.knock_ms = now_ms.saturating_add(self.chance.jitter(peer.wait_ms));

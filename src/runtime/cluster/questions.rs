@@ -148,8 +148,9 @@ impl Cluster {
                 seen.news.as_ref().is_some_and(|news| matches!(news.serving, Serving::Yes | Serving::Draining));
             says_so && seen.link == Link::Good && matches!(seen.status, Status::Up | Status::Suspect)
         };
-        let sight = self.sight();
-        let others = sight.iter().filter(|(node, seen)| **node != self.who.node && serves(seen)).map(|(node, _)| *node);
+        let peer_status = self.peer_status();
+        let others =
+            peer_status.iter().filter(|(node, seen)| **node != self.who.node && serves(seen)).map(|(node, _)| *node);
         others.chain(self.is_serving().then_some(self.who.node)).collect()
     }
 }

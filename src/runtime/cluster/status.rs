@@ -22,7 +22,7 @@ use ringfort_proto::diagnostics::alarm::code::{Code, CodeSet};
 use ringfort_proto::diagnostics::alarm::{Alarm, Subject};
 
 /// The status of each other node, as this one sees it.
-pub type Sight = BTreeMap<NodeId, PeerState>;
+pub type PeerStatuses = BTreeMap<NodeId, PeerState>;
 
 /// The load of a node, as gossip carries it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -62,7 +62,7 @@ impl Cluster {
     pub fn live(&self) -> BTreeSet<NodeId> {
         let there =
             |(node, seen): (&NodeId, &PeerState)| matches!(seen.status, Status::Up | Status::Suspect).then_some(*node);
-        self.sight().iter().filter_map(there).chain([self.who.node]).collect()
+        self.peer_status().iter().filter_map(there).chain([self.who.node]).collect()
     }
 
     /// Those of them that are reached from here: others may see one whose link to this node is broken for long.
@@ -101,8 +101,8 @@ impl Cluster {
 
     /// Hears of changes of it.
     #[must_use]
-    pub fn sights(&self) -> watch::Receiver<Arc<Sight>> {
-        self.sight.subscribe()
+    pub fn peer_status_changes(&self) -> watch::Receiver<Arc<PeerStatuses>> {
+        self.peer_status.subscribe()
     }
 
     /// What a node says of how it does; none where it never did.
@@ -111,7 +111,7 @@ impl Cluster {
         if node == self.who.node {
             return Some(self.own_load());
         }
-        self.sight().get(&node)?.news.as_ref().map(LoadReport::of)
+        self.peer_status().get(&node)?.news.as_ref().map(LoadReport::of)
     }
 
     #[must_use]
@@ -142,12 +142,12 @@ impl Cluster {
         report.not_reached = broken.filter_map(|alarm| alarm.node).collect();
     }
 
-    /// Wakes those who watch [`Self::sights`], if anything changed.
-    pub fn publish_sight(&self, sight: Sight) {
-        self.sight.send_if_modified(|shown| {
-            let changed = **shown != sight;
+    /// Wakes those who watch [`Self::peer_status_changes`], if anything changed.
+    pub fn publish_peer_status(&self, peer_status: PeerStatuses) {
+        self.peer_status.send_if_modified(|shown| {
+            let changed = **shown != peer_status;
             if changed {
-                *shown = Arc::new(sight);
+                *shown = Arc::new(peer_status);
             }
             changed
         });

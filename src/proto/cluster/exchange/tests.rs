@@ -41,18 +41,18 @@ fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     assert!(roots(root(1, true), root(2, true), 7));
     assert!(!roots(root(1, true), root(3, true), 8), "it is under way");
     ledger.ended(OTHER, partition, None, 9);
-    let standing = *ledger.standings().next().unwrap().2;
-    assert_eq!((standing.same_ms, standing.differs_since_ms), (Some(5), Some(7)));
+    let copy = *ledger.copies().next().unwrap().2;
+    assert_eq!((copy.same_ms, copy.differs_since_ms), (Some(5), Some(7)));
     let mut roots = |mine, theirs, now_ms| ledger.roots(ME, OTHER, partition, (mine, theirs), now_ms);
     assert!(!roots(root(1, false), root(2, false), 4 + BUSY_ROOT_MS));
     assert!(roots(root(1, false), root(2, false), 5 + BUSY_ROOT_MS));
     ledger.ended(OTHER, partition, Some(Ended::default()), 6 + BUSY_ROOT_MS);
-    assert_eq!(ledger.standings().next().unwrap().2.differs_since_ms, None, "it was under way");
+    assert_eq!(ledger.copies().next().unwrap().2.differs_since_ms, None, "it was under way");
     let other = PartitionId::all().find(|partition| asks(OTHER, ME, *partition)).unwrap();
     assert!(!ledger.roots(ME, OTHER, other, (root(1, true), root(2, true)), 7), "the other one asks");
-    assert_eq!(ledger.standings().count(), 2, "but it is known here too");
+    assert_eq!(ledger.copies().count(), 2, "but it is known here too");
     ledger.keep(|_, _| false);
-    assert_eq!(ledger.standings().count(), 0);
+    assert_eq!(ledger.copies().count(), 0);
 }
 
 fn some() -> Leaves {

@@ -50,7 +50,7 @@ pub struct News {
     pub disk: DiskNews,
     pub handoff: HandoffNews,
     /// How far its journals are durable; none where it is in doubt about them.
-    pub standing: Option<DurablePositions>,
+    pub durable_positions: Option<DurablePositions>,
     /// What it holds, in short; none before it has looked.
     pub digests: Option<Digests>,
     /// Its wall clock when this last changed, in milliseconds; 0 before it has looked.
@@ -230,7 +230,7 @@ mod tests {
             requests_per_s: u32::MAX,
             disk: DiskNews { free: u64::MAX, total: u64::MAX, stored: u64::MAX },
             handoff: HandoffNews { bytes: u64::MAX, bytes_per_s: u64::MAX, eta_s: Some(u64::MAX) },
-            standing: Some(DurablePositions { start: u64::MAX, data: Some(reach), control: Some(reach) }),
+            durable_positions: Some(DurablePositions { start: u64::MAX, data: Some(reach), control: Some(reach) }),
             digests: Some(Digests {
                 applied: u64::MAX,
                 control: u64::MAX,

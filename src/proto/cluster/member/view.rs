@@ -94,7 +94,7 @@ pub enum MayReturn {
 }
 
 /// All that the view of one node is derived from.
-pub(super) struct Sight<'a> {
+pub(super) struct PeerStatuses<'a> {
     pub(super) heard: Option<(Id, State)>,
     pub(super) record: Option<(&'a Record, u64)>,
     pub(super) link: Link,
@@ -166,7 +166,7 @@ impl PeerState {
     }
 }
 
-impl Sight<'_> {
+impl PeerStatuses<'_> {
     /// What is seen now, after what was seen before.
     pub(super) fn after(&self, before: &PeerState) -> PeerState {
         let (status, reason) = self.judge();
@@ -210,7 +210,7 @@ mod tests {
 
     use crate::cluster::member::identity::Id;
     use crate::cluster::member::message::{Goodbye, News, Record};
-    use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Sight, Status};
+    use crate::cluster::member::view::{Link, MayReturn, PeerState, PeerStatuses, Reason, Status};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{GONE_AFTER, UNHEARD_DOUBT};
     use ringfort_base::time::millis;
@@ -220,7 +220,7 @@ mod tests {
         let record = Record { start: 4, seq: 2, goodbye: Some(Goodbye::Stop), news: News::default() };
         let seen = |start, state, before: &PeerState| {
             let heard = Some((Id { node: NodeId(2), start, bump: 0 }, state));
-            Sight { heard, record: Some((&record, 90)), link: Link::Good, now_ms: 100 }.after(before)
+            PeerStatuses { heard, record: Some((&record, 90)), link: Link::Good, now_ms: 100 }.after(before)
         };
         let before = PeerState::unheard(50);
         assert!(before.is_awaited(50) && !before.is_awaited(50 + millis(UNHEARD_DOUBT)));

@@ -30,7 +30,7 @@ pub struct PartitionHealth {
 
 /// How all of them stand, in order.
 #[must_use]
-pub fn standing(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
+pub fn health_of(layout: &Layout, live: &BTreeSet<NodeId>, numbers: &[BucketNumbers]) -> Vec<PartitionHealth> {
     let (weak, strict): (Vec<_>, Vec<_>) = distinct(numbers).into_iter().partition(|numbers| numbers.now.is_weak());
     let worst = |assignment: &Assignment, of: &[BucketNumbers]| {
         of.iter().map(|&numbers| of_partition(assignment, live, numbers)).max()
@@ -59,7 +59,7 @@ fn of_partition(assignment: &Assignment, live: &BTreeSet<NodeId>, numbers: Bucke
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use super::{Health, standing};
+    use super::{Health, health_of};
     use crate::cluster::ring::layout::{Candidate, Layout};
     use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
     use crate::cluster::ring::plan::Plan;
@@ -91,7 +91,7 @@ mod tests {
         let live = |nodes: &[u64]| nodes.iter().map(|node| NodeId(*node)).collect::<BTreeSet<_>>();
         let weak = BucketNumbers::from(Numbers { n: 3, r: 1, w: 1 });
         let all = |nodes: &[u64], numbers: &[BucketNumbers]| {
-            let all = standing(&layout, &live(nodes), numbers);
+            let all = health_of(&layout, &live(nodes), numbers);
             assert_eq!(all.len(), PARTITIONS);
             let first = (all[0].strict, all[0].weak);
             assert!(all.iter().all(|one| (one.strict, one.weak) == first));

@@ -163,7 +163,7 @@ impl Write {
         match input {
             Input::Held { round, .. } if round != self.round => return,
             Input::Held { top, .. } => {
-                match self.standing(from, top) {
+                match self.owner_state(from, top) {
                     OwnerState::Here if !self.held.contains(&from) => self.held.push(from),
                     OwnerState::Here => {}
                     OwnerState::Lost(stamp) => {
@@ -191,7 +191,7 @@ impl Write {
     }
 
     /// What an owner's answer says of this write.
-    fn standing(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
+    fn owner_state(&self, from: NodeId, top: Option<(Stamp, Dot)>) -> OwnerState {
         let Some(((stamp, dot), (top, by))) = self.wins.zip(top) else { return OwnerState::Here };
         // What this node minted later than this write came later in every respect; and so may whatever stands above it once it
         // was minted above all that was answered before it began.
