@@ -38,7 +38,7 @@ use ringfort_store::data_dir;
 use ringfort_store::journal::writer::OnPoison;
 
 mod launch;
-mod rehearsal;
+mod preflight;
 mod reload;
 mod rescue;
 
@@ -130,8 +130,8 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
     let logs = Logs::new();
     logs.listen(config.log());
     // Before anything that only a node does: this process inherits the environment of one.
-    if std::env::var_os(machine::REHEARSAL).is_some() {
-        return rehearsal::process(&config);
+    if std::env::var_os(machine::PREFLIGHT).is_some() {
+        return preflight::process(&config);
     }
     let launcher = started_by(launch::LAUNCHED_BY);
     if let Some(starter) = worker_of.or(launcher).or_else(|| started_by(supervisor::DIE_WITH)) {

@@ -31,7 +31,7 @@ use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
 use ringfort_proto::kv::strong::proposer::End;
-use ringfort_proto::kv::strong::read::{Glance, Verdict};
+use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::{self, Response, Why, WireKey};
 use ringfort_runtime::Runtime;
@@ -125,10 +125,10 @@ impl Strong {
 
     pub async fn read(self: &Arc<Self>, place: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let began_ms = now_ms();
-        let mut verdict = self.glance(place).await?;
+        let mut verdict = self.fast_read(place).await?;
         if verdict == Verdict::Doubt && !self.is_contended(place) {
             sleep(DOUBT_PAUSE).await;
-            verdict = self.glance(place).await?;
+            verdict = self.fast_read(place).await?;
         }
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| object.siblings.get(2).cloned()));
@@ -170,10 +170,10 @@ impl Strong {
     }
 
     /// Reads in one round.
-    async fn glance(&self, place: &IndexKey) -> Result<Verdict, NodeError> {
+    async fn fast_read(&self, place: &IndexKey) -> Result<Verdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), place).ok_or_else(|| bucket_gone(place))?;
         let (me, owners) = (self.cluster.who.node, rules.owners());
-        let (mut core, mut known) = (Glance::new(rules, now_ms()), None);
+        let (mut core, mut known) = (FastRead::new(rules, now_ms()), None);
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(place, epoch) {
                 Ok(own) => {

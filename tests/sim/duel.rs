@@ -20,7 +20,7 @@ use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, etag};
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::kv::strong::read::{Glance, Verdict};
+use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
 
 const REQUESTS: usize = 80;
@@ -99,7 +99,7 @@ struct Duel {
     owners: Vec<Owner>,
     /// Each request, and whether its device has stopped waiting.
     steps: Vec<(Step, bool)>,
-    glances: BTreeMap<usize, Glance>,
+    fast_reads: BTreeMap<usize, FastRead>,
     last_seen: Option<(OpId, Dot)>,
     dots: u64,
     has_promised: Option<usize>,
@@ -152,8 +152,8 @@ pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> 
 
 impl Duel {
     fn new(rng: Rng, owners: Vec<Owner>, weather: Weather) -> Self {
-        let (steps, glances, last_seen, dots, has_promised) = Default::default();
-        Self { rng, weather, queue: Queue::new(), owners, steps, glances, last_seen, dots, has_promised }
+        let (steps, fast_reads, last_seen, dots, has_promised) = Default::default();
+        Self { rng, weather, queue: Queue::new(), owners, steps, fast_reads, last_seen, dots, has_promised }
     }
 
     fn verdict(&self) -> Result<usize, String> {
@@ -234,7 +234,7 @@ impl Duel {
             }
             Event::Request if self.steps.len() < REQUESTS => self.request(),
             Event::GiveUp(ticket) => self.end(ticket, End::Unknown),
-            Event::Doubt(ticket, at) if self.glances.remove(&ticket).is_some() => {
+            Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => {
                 self.push(at, ticket, Operation::Read.into(), self.queue.now() + PATIENCE, false)
             }
             Event::Timer(_) | Event::Request | Event::Doubt(..) => {}
@@ -257,9 +257,9 @@ impl Duel {
 
     fn read(&mut self, at: usize) {
         let ticket = self.begin(None, None);
-        let glance = Glance::new(self.rules(), self.queue.now());
-        self.queue.after(glance.until_ms() - self.queue.now(), Event::Doubt(ticket, at));
-        self.glances.insert(ticket, glance);
+        let fast_read = FastRead::new(self.rules(), self.queue.now());
+        self.queue.after(fast_read.until_ms() - self.queue.now(), Event::Doubt(ticket, at));
+        self.fast_reads.insert(ticket, fast_read);
         self.send_all(at, &Message::Look(self.owners[at].epoch, ticket));
     }
 
@@ -380,13 +380,14 @@ impl Duel {
                 self.send(at, from, Message::Seen(ticket, self.owners[at].durable.clone()));
             }
             Message::Seen(ticket, object) => {
-                let Some(glance) = self.glances.get_mut(&ticket) else { return };
-                let Some(verdict) =
-                    glance.holds(node_of(from), object, now).or((glance.until_ms() <= now).then_some(Verdict::Doubt))
+                let Some(fast_read) = self.fast_reads.get_mut(&ticket) else { return };
+                let Some(verdict) = fast_read
+                    .holds(node_of(from), object, now)
+                    .or((fast_read.until_ms() <= now).then_some(Verdict::Doubt))
                 else {
                     return;
                 };
-                self.glances.remove(&ticket);
+                self.fast_reads.remove(&ticket);
                 match verdict {
                     Verdict::Chosen(object) => {
                         self.end(ticket, End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)))

@@ -42,7 +42,7 @@ const RESTART_MAX: Duration = Duration::from_secs(180);
 const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Has a program look at the files and the configuration of a machine that runs, instead of starting.
-pub const REHEARSAL: &str = "RINGFORT_REHEARSAL";
+pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
 /// The release of the program that was installed, where another one runs.
 pub const INSTALLED: &str = "RINGFORT_INSTALLED";
 
@@ -50,7 +50,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Where nothing is to be done: only the time of the way back runs out.
 const REST: Duration = Duration::from_secs(3600);
 /// For reading a configuration and the control journal.
-const REHEARSAL_PATIENCE: Duration = Duration::from_secs(60);
+const PREFLIGHT_PATIENCE: Duration = Duration::from_secs(60);
 /// Letters of what a program said that ended.
 const REASON_BYTES_MAX: usize = 500;
 
@@ -165,7 +165,7 @@ impl Updates {
             Action::Fetch => {}
             Action::Report(Progress::Ready) => {
                 self.decide(|slots| slots.refused = None).await?;
-                let progress = match self.rehearse(&rollout.release).await {
+                let progress = match self.preflight(&rollout.release).await {
                     Ok(()) => Progress::Ready,
                     Err(reason) => Progress::Failed { reason },
                 };
@@ -329,16 +329,16 @@ impl Updates {
     }
 
     /// Has the new program read the configuration and the files of this machine, before anything stops.
-    async fn rehearse(&self, release: &str) -> Result<(), String> {
+    async fn preflight(&self, release: &str) -> Result<(), String> {
         let program = slots::program(self.disk.dir(), release);
         if !program.exists() {
             // The installed one, which this machine has run.
             return Ok(());
         }
         let mut command = process::Command::new(program);
-        command.args(std::env::args_os().skip(1)).env(REHEARSAL, release).env_remove(WORKER_OF);
+        command.args(std::env::args_os().skip(1)).env(PREFLIGHT, release).env_remove(WORKER_OF);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let ended = tokio::time::timeout(REHEARSAL_PATIENCE, command.output()).await;
+        let ended = tokio::time::timeout(PREFLIGHT_PATIENCE, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
         let ended =
             ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&not_started(&error)))?;

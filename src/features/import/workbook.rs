@@ -23,7 +23,7 @@ const ROW_BYTES_MAX: usize = 16 << 20;
 /// A cover page has at most so many rows with text.
 const COVER_ROWS_MAX: usize = 30;
 /// Cells that are read to tell a cover page from a table.
-const GLANCE_CELLS: usize = 10_000;
+const PREVIEW_CELLS: usize = 10_000;
 /// Sheets that a message names.
 const SHEETS_SHOWN: usize = 20;
 /// The calendar repeats after 400 years.
@@ -75,19 +75,19 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
 
 /// The beginning of a sheet.
 #[derive(Default)]
-struct Glance {
+struct Preview {
     /// How many cells with text each row has. Empty rows are left out.
     filled: Vec<usize>,
     /// A cell has the name of the key's column.
     has_key: bool,
 }
 
-impl Glance {
+impl Preview {
     fn of(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
         let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
-        let mut glance = Self::default();
+        let mut preview = Self::default();
         let mut last_row = None;
-        for _ in 0..GLANCE_CELLS {
+        for _ in 0..PREVIEW_CELLS {
             let Some(cell) = cells.next_cell().map_err(damaged)? else { break };
             let text = text_of(cell.get_value(), "", false);
             if text.is_empty() {
@@ -95,13 +95,13 @@ impl Glance {
             }
             let (row, _) = cell.get_position();
             let is_same_row = last_row.replace(row) == Some(row);
-            match glance.filled.last_mut() {
+            match preview.filled.last_mut() {
                 Some(filled) if is_same_row => *filled += 1,
-                _ => glance.filled.push(1),
+                _ => preview.filled.push(1),
             }
-            glance.has_key |= key == Some(&text);
+            preview.has_key |= key == Some(&text);
         }
-        Ok(glance)
+        Ok(preview)
     }
 
     /// A title, then a few lines of text or of labels with their values.
@@ -119,11 +119,11 @@ impl Glance {
 
 /// Refuses a sheet that looks like the cover page of one of the later ones.
 fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
-    if !Glance::of(workbook, name, key)?.is_cover() {
+    if !Preview::of(workbook, name, key)?.is_cover() {
         return Ok(());
     }
     for other in later {
-        if Glance::of(workbook, other, None)?.is_table() {
+        if Preview::of(workbook, other, None)?.is_table() {
             return Err(refused(format!(
                 "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
                  (`--sheet`): {name}, {}",

@@ -308,7 +308,7 @@ impl Node {
                     _ => {}
                 }
             }
-            Some(Work::Propose { .. } | Work::Glance { .. } | Work::HandOver { .. }) => {
+            Some(Work::Propose { .. } | Work::FastRead { .. } | Work::HandOver { .. }) => {
                 self.told_strong(io, job, Some((from, floor, tell)))
             }
             Some(_) if matches!(tell, Tell::Refused(Why::BelowFloor)) => self.send_again(io, job, from, floor),
@@ -369,7 +369,7 @@ impl Node {
             Work::Write { core, .. } | Work::Own { core, .. } => core.handle_timeout(now_ms),
             Work::Read { core, .. } => core.handle_timeout(now_ms),
             Work::Forward { core, .. } => core.handle_timeout(now_ms),
-            Work::Propose { .. } | Work::Glance { .. } | Work::HandOver { .. } => {
+            Work::Propose { .. } | Work::FastRead { .. } | Work::HandOver { .. } => {
                 return self.told_strong(io, id, None);
             }
             _ => {}

@@ -11,7 +11,7 @@ use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::strong::operation::Request;
 use ringfort_proto::kv::strong::proposer::Proposer;
-use ringfort_proto::kv::strong::read::Glance;
+use ringfort_proto::kv::strong::read::FastRead;
 use ringfort_proto::log::entry::SinkId;
 use ringfort_proto::watch::feed::Cursor;
 
@@ -124,7 +124,7 @@ pub enum Work {
     /// The proposer of a strong key.
     Propose { core: Box<Proposer<ReplyTo>>, place: KeyId },
     /// The read of a strong key in one round.
-    Glance { core: Glance, place: KeyId, deadline_ms: u64 },
+    FastRead { core: FastRead, place: KeyId, deadline_ms: u64 },
     /// A request that another node proposes.
     HandOver { place: KeyId, request: Request, deadline_ms: u64 },
     /// A poll of an owner's feed.
@@ -186,7 +186,7 @@ impl Job {
             Work::Read { core, .. } => core.poll_timeout(),
             Work::Forward { core, .. } => core.poll_timeout(),
             Work::Propose { core, .. } => core.poll_timeout(),
-            Work::Glance { core, .. } => Some(core.until_ms()),
+            Work::FastRead { core, .. } => Some(core.until_ms()),
             Work::HandOver { deadline_ms, .. } => Some(*deadline_ms),
             _ => None,
         }

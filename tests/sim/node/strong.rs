@@ -17,7 +17,7 @@ use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request};
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
-use ringfort_proto::kv::strong::read::{Glance, Verdict};
+use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
 
 /// How long a node hands the requests of a key over at once, after it has met a rival there.
@@ -49,8 +49,8 @@ impl Node {
             return self.route(io, reply, place, operation.into(), deadline_ms);
         }
         let (rules, epoch) = self.rules(io, place);
-        let (owners, core) = (rules.owners(), Glance::new(rules, io.now_ms()));
-        let job = self.new_job(io, Job { reply, ..Job::new(Work::Glance { core, place, deadline_ms }) });
+        let (owners, core) = (rules.owners(), FastRead::new(rules, io.now_ms()));
+        let job = self.new_job(io, Job { reply, ..Job::new(Work::FastRead { core, place, deadline_ms }) });
         owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(place)));
     }
 
@@ -174,7 +174,7 @@ impl Node {
                 let partition = io.partition_of[usize::from(*place)];
                 self.raise_floor(partition, floor);
             }
-            (Work::Glance { core, place, deadline_ms }, answer) => {
+            (Work::FastRead { core, place, deadline_ms }, answer) => {
                 let (place, deadline_ms) = (*place, *deadline_ms);
                 let verdict = match answer {
                     Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),

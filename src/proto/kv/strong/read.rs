@@ -22,7 +22,7 @@ pub enum Verdict {
 }
 
 #[derive(Debug)]
-pub struct Glance {
+pub struct FastRead {
     rules: Rules,
     /// Each owner's accepted ballot; none if it has promised a higher one.
     heard: Vec<(NodeId, Option<Ballot>)>,
@@ -30,7 +30,7 @@ pub struct Glance {
     until_ms: u64,
 }
 
-impl Glance {
+impl FastRead {
     /// The driver asks all of [`Rules::owners`].
     #[must_use]
     pub fn new(rules: Rules, now_ms: u64) -> Self {
