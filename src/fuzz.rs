@@ -75,17 +75,17 @@ pub fn codecs(bytes: &[u8]) {
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
     let Ok(key) = Key::new(b"EDDF".to_vec()) else { return };
-    let place = IndexKey::new(BucketId(1), &key);
-    let _unsealed = Object::decode(&place, bytes);
+    let index_key = IndexKey::new(BucketId(1), &key);
+    let _unsealed = Object::decode(&index_key, bytes);
     // With the checksum that it would have, so that the content is reached.
-    let crc = checksum::crc32c(&[place.as_bytes(), bytes]).to_le_bytes();
-    if let Ok(object) = Object::decode(&place, &[bytes, &crc].concat()) {
-        assert_eq!(Object::decode(&place, &object.encode(&place)), Ok(object.clone()));
+    let crc = checksum::crc32c(&[index_key.as_bytes(), bytes]).to_le_bytes();
+    if let Ok(object) = Object::decode(&index_key, &[bytes, &crc].concat()) {
+        assert_eq!(Object::decode(&index_key, &object.encode(&index_key)), Ok(object.clone()));
         let _seen = (object.etag(0), object.live(u64::MAX).count());
     }
     let secret = Redacted::new(HmacKey::new(&[7; 32]));
     let text = String::from_utf8_lossy(bytes);
-    assert!(token::decode(&secret, &place, &text).is_err(), "nobody can guess this secret");
+    assert!(token::decode(&secret, &index_key, &text).is_err(), "nobody can guess this secret");
     if let Ok(token) = JoinToken::parse(&text) {
         assert_eq!(JoinToken::parse(&token.reveal()), Ok(token));
     }

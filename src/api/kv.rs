@@ -139,7 +139,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some(number) => one_of(&value, number)?,
         None => all(&value, request.headers())?,
     };
-    if consistency == Consistency::Local && node.keys.place_of(&bucket, &key)?.owners.len() == 1 {
+    if consistency == Consistency::Local && node.keys.key_owners(&bucket, &key)?.owners.len() == 1 {
         // The only owner's answer is never stale. How old one of several may be, nobody measures yet: nothing is claimed.
         response.headers_mut().insert(AGE_MS, HeaderValue::from_static("0"));
     }

@@ -382,43 +382,43 @@ async fn forget(handoff: &Arc<Handoff>, view: &Arc<View>, renewed_for: &Mutex<Op
                 continue;
             }
             let (looker, id) = (handoff.clone(), bucket.id);
-            let places = worker::block("looking what to give up", move || places_of(&looker, partition, id)).await?;
-            if places.is_empty() {
+            let index_keys = worker::block("looking what to give up", move || keys_of(&looker, partition, id)).await?;
+            if index_keys.is_empty() {
                 continue;
             }
             if *renewed_for.lock() != Some(version) {
                 handoff.store.renew().await?;
                 *renewed_for.lock() = Some(version);
             }
-            tracing::info!(%partition, keys = places.len(), "others own this part now; it is given up here");
-            for place in places {
+            tracing::info!(%partition, keys = index_keys.len(), "others own this part now; it is given up here");
+            for key in index_keys {
                 if handoff.control.view().state.layout.version != version {
                     return Ok(());
                 }
                 // It may have come to own it again.
-                give_up(handoff, &place, || may_give_up(&handoff.control.view(), me, &place)).await?;
+                give_up(handoff, &key, || may_give_up(&handoff.control.view(), me, &key)).await?;
             }
         }
     }
     Ok(())
 }
 
-fn places_of(handoff: &Handoff, partition: PartitionId, bucket: BucketId) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_all_of_it()?;
-    let mut places = Vec::new();
-    handoff.store.scan(partition, bucket, Bound::Unbounded, &mut |place, _| {
-        places.push(place.clone());
+fn keys_of(handoff: &Handoff, partition: PartitionId, bucket: BucketId) -> Result<Vec<IndexKey>, NodeError> {
+    handoff.keys.wait_for_index()?;
+    let mut keys = Vec::new();
+    handoff.store.scan(partition, bucket, Bound::Unbounded, &mut |key, _| {
+        keys.push(key.clone());
         ControlFlow::Continue(())
     })?;
-    Ok(places)
+    Ok(keys)
 }
 
 /// Gives up what is at a place, durably, if it still may when its turn comes.
-async fn give_up(handoff: &Handoff, place: &IndexKey, may: impl Fn() -> bool) -> Result<(), NodeError> {
+async fn give_up(handoff: &Handoff, key: &IndexKey, may: impl Fn() -> bool) -> Result<(), NodeError> {
     loop {
         let given_up = handoff
             .store
-            .update(place, |held, _| if held.is_some() && may() { Decision::Remove(()) } else { Decision::Leave(()) });
+            .update(key, |held, _| if held.is_some() && may() { Decision::Remove(()) } else { Decision::Leave(()) });
         match given_up {
             Ok((Some(pending), ())) => return Ok(pending.durable().await?),
             Ok((None, ())) => return Ok(()),
@@ -430,9 +430,9 @@ async fn give_up(handoff: &Handoff, place: &IndexKey, may: impl Fn() -> bool) ->
 
 /// Whether others own a place, by the numbers that its bucket has now. What is of no bucket is not given up: it is removed
 /// where its bucket was.
-fn may_give_up(view: &View, me: NodeId, place: &IndexKey) -> bool {
-    let bucket = view.bucket(place.bucket());
-    bucket.is_some_and(|bucket| view.state.layout.may_forget(me, place.partition(), bucket.numbers))
+fn may_give_up(view: &View, me: NodeId, key: &IndexKey) -> bool {
+    let bucket = view.bucket(key.bucket());
+    bucket.is_some_and(|bucket| view.state.layout.may_forget(me, key.partition(), bucket.numbers))
 }
 
 #[cfg(test)]
@@ -487,8 +487,8 @@ mod tests {
         let numbers = state.numbers();
         state.layout.commit(plan, &numbers).unwrap();
         finish(&mut state);
-        let place = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-        let may = |state: &State| may_give_up(&View::new(1, Arc::new(state.clone())), NodeId(3), &place);
+        let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
+        let may = |state: &State| may_give_up(&View::new(1, Arc::new(state.clone())), NodeId(3), &key);
         assert!(may(&state), "one owner is enough");
         state.apply(put(3)).unwrap();
         assert!(!may(&state));

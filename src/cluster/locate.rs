@@ -81,30 +81,31 @@ impl Ring {
     pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
         let view = self.control.view_with(bucket).await?;
         let bucket = view.named(bucket)?;
-        let place = IndexKey::new(bucket.id, key);
-        let assignment = view.assignment(place.partition());
-        let owners =
-            assignment.write_owners(bucket.numbers).map(|owner| self.owner_view(&view, bucket.numbers, owner, &place));
+        let index_key = IndexKey::new(bucket.id, key);
+        let assignment = view.assignment(index_key.partition());
+        let owners = assignment
+            .write_owners(bucket.numbers)
+            .map(|owner| self.owner_view(&view, bucket.numbers, owner, &index_key));
         Ok(KeyLocation {
             hash: format!("{:016x}", ring::hash_of(bucket.id, key.as_bytes())),
-            partition: place.partition(),
+            partition: index_key.partition(),
             epoch: assignment.epoch,
             phase: phase_of(assignment),
             owners: future::join_all(owners).await,
         })
     }
 
-    async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, place: &IndexKey) -> OwnerView {
-        let assignment = view.assignment(place.partition());
+    async fn owner_view(&self, view: &View, numbers: BucketNumbers, owner: NodeId, key: &IndexKey) -> OwnerView {
+        let assignment = view.assignment(key.partition());
         // A list may be longer than what the bucket counts.
         let counted: Vec<bool> = assignment.writes(numbers).map(|quorum| quorum.owners.contains(&owner)).collect();
         let lists = assignment.lists().zip(["now", "next"]).zip(counted).filter(|(_, counted)| *counted);
         let lists: Vec<_> = lists.map(|((list, name), _)| (name, list.is_synced(owner))).collect();
         let held = if owner == self.cluster.who.node {
             // A node that is behind its own word does not know yet what it owns.
-            if self.cluster.is_serving() { in_words(self.replica.holding(place)) } else { Err(NOT_READY) }
+            if self.cluster.is_serving() { in_words(self.replica.holding(key)) } else { Err(NOT_READY) }
         } else {
-            self.ask_what_is_held(view, owner, place).await
+            self.ask_what_is_held(view, owner, key).await
         };
         OwnerView {
             node: owner,
@@ -113,13 +114,13 @@ impl Ring {
             synced: lists.iter().all(|(_, synced)| *synced),
             why: held.as_ref().err().copied(),
             holds: held.ok(),
-            hint_pending: self.cluster.hints.is_pending(owner, place),
+            hint_pending: self.cluster.hints.is_pending(owner, key),
         }
     }
 
-    async fn ask_what_is_held(&self, view: &View, owner: NodeId, place: &IndexKey) -> Result<Held, &'static str> {
-        let request = Request::Where { place: WireKey::from(place) };
-        let body = self.keys.question(view, place.partition(), time::millis(WHERE_BUDGET), request);
+    async fn ask_what_is_held(&self, view: &View, owner: NodeId, key: &IndexKey) -> Result<Held, &'static str> {
+        let request = Request::Where { key: WireKey::from(key) };
+        let body = self.keys.question(view, key.partition(), time::millis(WHERE_BUDGET), request);
         let answer =
             tokio::time::timeout(WHERE_BUDGET, self.cluster.ask(owner, Lane::Requests, body, WHERE_BUDGET)).await;
         match answer.unwrap_or(Err(NotAnswered::Silent)) {

@@ -107,16 +107,16 @@ impl Tally {
         Self { objects: 0, damaged: 0, named: Vec::new(), unreadable: Vec::new() }
     }
 
-    fn object(&mut self, state: &State, place: &[u8], bytes: &[u8]) {
+    fn object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
         self.objects += 1;
-        let read = match IndexKey::parse(place) {
+        let read = match IndexKey::parse(index_key) {
             None => Err("it is filed under a partition that is not its own".to_owned()),
-            Some(place) => Object::decode(&place, bytes).map(|_| ()).map_err(|error| error.to_string()),
+            Some(index_key) => Object::decode(&index_key, bytes).map(|_| ()).map_err(|error| error.to_string()),
         };
         if let Err(reason) = read {
             self.damaged += 1;
             if self.named.len() < NAMED_MAX {
-                self.named.push(DamagedKey { bucket: bucket_name(state, place), key: user_key(place), reason });
+                self.named.push(DamagedKey { bucket: bucket_name(state, index_key), key: user_key(index_key), reason });
             }
         }
     }
@@ -147,14 +147,14 @@ impl Tally {
     }
 }
 
-fn bucket_name(state: &State, place: &[u8]) -> String {
-    let number = place.get(1..5).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes).unwrap_or_default();
+fn bucket_name(state: &State, key: &[u8]) -> String {
+    let number = key.get(1..5).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes).unwrap_or_default();
     let named = state.buckets.iter().find(|(_, bucket)| bucket.id == BucketId(number));
     named.map_or_else(|| format!("#{number}"), |(name, _)| name.clone())
 }
 
-fn user_key(place: &[u8]) -> String {
-    place.get(5..).unwrap_or_default().escape_ascii().to_string()
+fn user_key(key: &[u8]) -> String {
+    key.get(5..).unwrap_or_default().escape_ascii().to_string()
 }
 
 /// Checks everything that a running node stores.
@@ -189,7 +189,7 @@ impl Doctor {
         worker::block("examining the store", move || {
             let _place = place;
             // An index that has failed is examined as it is.
-            let _behind = this.keys.wait_for_all_of_it();
+            let _behind = this.keys.wait_for_index();
             let state = this.control.state();
             let mut tally = Tally::new();
             tally.unreadable.extend(this.store.unreadable().in_words());

@@ -52,7 +52,7 @@ pub struct Cache {
 pub struct Question {
     bucket: String,
     id: Key,
-    place: IndexKey,
+    key: IndexKey,
     /// Sorted, so that their order in a request does not matter.
     sources: Vec<(String, Vec<u8>)>,
     may_compute: bool,
@@ -60,7 +60,7 @@ pub struct Question {
 
 impl Question {
     fn job(&self, basis: Basis) -> Job {
-        basis.state.job(&self.place, basis.last_drop.unwrap_or_default())
+        basis.state.job(&self.key, basis.last_drop.unwrap_or_default())
     }
 }
 
@@ -130,13 +130,13 @@ impl Cache {
             let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
             return Err(NodeError::Unsuitable(why));
         }
-        let place = self.place(&bucket, &id).await?;
+        let index_key = self.index_key(&bucket, &id).await?;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;
         let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
         if may_compute {
             Box::pin(self.start_drops(caller)).await;
         }
-        Ok(Question { may_compute, bucket, id, place, sources })
+        Ok(Question { may_compute, bucket, id, key: index_key, sources })
     }
 
     /// The question that a ticket was given for, and its basis then.
@@ -149,8 +149,8 @@ impl Cache {
         (bucket, id): (String, Key),
         ticket: &str,
     ) -> Result<(Question, Basis), NodeError> {
-        let place = self.place(&bucket, &id).await?;
-        let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &place) else {
+        let key = self.index_key(&bucket, &id).await?;
+        let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &key) else {
             let reason = "this cluster did not give it for this result; a GET that misses gives one".to_owned();
             return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
         };
@@ -161,29 +161,28 @@ impl Cache {
         Ok(self.control.state().birth.as_ref().ok_or(NodeError::Busy)?.context_secret())
     }
 
-    async fn place(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
+    async fn index_key(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(self.control.view_with(bucket).await?.named(bucket)?.id, key))
     }
 
     async fn state(&self, question: &Question) -> Result<State, NodeError> {
         let reads = question.sources.iter().map(|(bucket, key)| async move {
-            let place = self.place(bucket, &Key::new(key.clone())?).await?;
-            let object = self.keys.read_place(&place, None).await?;
-            let mut parts = vec![(place.clone(), object)];
-            if let Some((_, strong)) = self.control.state().strong_fields(place.bucket()) {
-                let place = IndexKey::new(strong.id, &Key::new(key.clone())?);
-                parts.push((place.clone(), self.keys.read_place(&place, None).await?));
+            let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
+            let object = self.keys.read_key(&index_key, None).await?;
+            let mut parts = vec![(index_key.clone(), object)];
+            if let Some((_, strong)) = self.control.state().strong_fields(index_key.bucket()) {
+                let index_key = IndexKey::new(strong.id, &Key::new(key.clone())?);
+                parts.push((index_key.clone(), self.keys.read_key(&index_key, None).await?));
             }
             Ok::<_, NodeError>(parts)
         });
         let sources = try_join_all(reads).await?.concat();
-        Ok(State::of(sources.iter().map(|(place, object)| (place, object.as_deref())), time::wall_ms()))
+        Ok(State::of(sources.iter().map(|(index_key, object)| (index_key, object.as_deref())), time::wall_ms()))
     }
 
     /// The hit, or else the basis for a computation.
     async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
-        let (state, stored) =
-            Box::pin(try_join(self.state(question), self.keys.read_place(&question.place, None))).await?;
+        let (state, stored) = Box::pin(try_join(self.state(question), self.keys.read_key(&question.key, None))).await?;
         let (stored, now_ms) = (stored.unwrap_or_default(), time::wall_ms());
         let hit = stored.siblings.iter().find_map(|sibling| {
             let (marked, body) = sibling.live(now_ms)?;
@@ -231,7 +230,7 @@ impl Cache {
                 self.tickets.fetch_add(1, Ordering::Relaxed);
                 let ticket =
                     Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
-                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.place)))
+                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.key)))
             }
         })
     }

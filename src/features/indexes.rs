@@ -235,7 +235,7 @@ impl Indexes {
             let (keys, store) = (self.keys.clone(), Arc::clone(&self.store));
             let found = worker::block("searching an index", move || {
                 let _turn = turn;
-                keys.wait_for_all_of_it().map(|()| store.search(&search))
+                keys.wait_for_index().map(|()| store.search(&search))
             });
             found.await.map_err(|_too_slow| Why::NotYet)?
         } else {

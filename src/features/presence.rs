@@ -73,7 +73,7 @@ struct Tracked {
 }
 
 impl Tracked {
-    fn place(&self, id: &str) -> Result<IndexKey, NodeError> {
+    fn index_key(&self, id: &str) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(self.rows, &Key::new(id.into())?))
     }
 
@@ -226,14 +226,14 @@ impl Presence {
 
     /// Reads the rows of an id, and writes if they need it. After a write it returns the rows from before.
     async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Wish) -> Result<Option<Vec<Row>>, NodeError> {
-        let place = tracked.place(id)?;
-        let stored = self.keys.read_place(&place, None).await?.unwrap_or_default();
+        let key = tracked.index_key(id)?;
+        let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
         let Some(Write { replaces, row }) = presence::plan(&stored, &wish, |node| self.away_ms(tracked, node)) else {
             return Ok(None);
         };
         let put = |row: Row| Action::Put { content_type: String::new(), body: Blob(row.encode().into()), ttl_ms: None };
         let (bucket, action) = (presence::rows_bucket(tracked.bucket), row.map_or(Action::Delete, put));
-        self.keys.replace_internal(&bucket, &place, action, replaces).await?;
+        self.keys.replace_internal(&bucket, &key, action, replaces).await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
         Ok(Some(Row::all_of(&stored)))
     }

@@ -92,15 +92,15 @@ pub enum Release {
 struct Found {
     /// From after the read, so that it knows the floor that goes with the row.
     view: Arc<View>,
-    place: IndexKey,
+    key: IndexKey,
     floor: u64,
     /// None if the id has no row yet.
     etag: Option<String>,
     row: Row,
 }
 
-fn floor_of(view: &View, place: &IndexKey) -> u64 {
-    view.state.sections.fences.floors.get(&place.bucket()).copied().unwrap_or(0)
+fn floor_of(view: &View, key: &IndexKey) -> u64 {
+    view.state.sections.fences.floors.get(&key.bucket()).copied().unwrap_or(0)
 }
 
 fn register<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeError> {
@@ -145,32 +145,26 @@ impl Registers {
         self.counts.lock().clone()
     }
 
-    async fn place(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
+    async fn index_key(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
         Ok(IndexKey::new(register(&*self.control.view_with(name).await?, name)?.id, id))
     }
 
     async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
-        let place = self.place(name, id).await?;
-        let value = self.keys.strong().read(&place).await?;
+        let key = self.index_key(name, id).await?;
+        let value = self.keys.strong().read(&key).await?;
         let (view, row) = (self.control.view(), value.as_ref().map(from_json).transpose()?.unwrap_or_default());
-        Ok(Found {
-            floor: floor_of(&view, &place),
-            view,
-            place,
-            etag: value.map(|value| operation::etag(value.dot)),
-            row,
-        })
+        Ok(Found { floor: floor_of(&view, &key), view, key, etag: value.map(|value| operation::etag(value.dot)), row })
     }
 
     /// Stores the row, and returns its ETag; none if it has changed since it was found.
     async fn replace(&self, name: &str, found: &Found) -> Result<Option<String>, NodeError> {
         let if_match = found.etag.clone().map(|etag| vec![etag]);
         let options = WriteOptions { if_absent: if_match.is_none(), if_match, ..WriteOptions::default() };
-        let update = self.keys.update_of(register(&found.view, name)?, &found.place, put_json(&found.row), options)?;
-        match Box::pin(self.keys.write_strong(&found.place, update)).await {
+        let update = self.keys.update_of(register(&found.view, name)?, &found.key, put_json(&found.row), options)?;
+        match Box::pin(self.keys.write_strong(&found.key, update)).await {
             Err(NodeError::Refused(Refusal::ConditionFailed)) => Ok(None),
             // With a new floor its fence is void already, and a lost row may have had the same.
-            Ok(_) if floor_of(&self.control.view(), &found.place) != found.floor => Ok(None),
+            Ok(_) if floor_of(&self.control.view(), &found.key) != found.floor => Ok(None),
             written => Ok(Some(written?.1)),
         }
     }
@@ -186,7 +180,7 @@ impl Registers {
         }
         loop {
             let mut found = self.find(name, id).await?;
-            self.programs.enrol(life, &own, found.place.bucket()).await?;
+            self.programs.enrol(life, &own, found.key.bucket()).await?;
             let holder = found.row.holder(found.floor);
             if let Some((_, etag)) = holder.filter(|holder| *holder == own).zip(found.etag.clone()) {
                 return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
@@ -227,8 +221,8 @@ impl Registers {
         loop {
             let mut found = self.find(name, id).await?;
             let Some(etag) = found.etag.clone().filter(|_| found.row.may_save(fence, found.floor)) else {
-                Box::pin(self.drop_oldest_refused(&found.place, fence, &state)).await?;
-                let kept = Box::pin(self.keep(&found.place, caller.name.to_string(), fence, &state)).await?;
+                Box::pin(self.drop_oldest_refused(&found.key, fence, &state)).await?;
+                let kept = Box::pin(self.keep(&found.key, caller.name.to_string(), fence, &state)).await?;
                 let mut counts = self.counts.lock();
                 counts.refused += 1;
                 counts.last_refused = Some((name.to_owned(), now_ms()));
@@ -291,7 +285,7 @@ impl Registers {
 
     /// It comes before the change, and names the id by its hash: ids may tell of people.
     async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
-        let hash = ring::hash_of(self.place(name, id).await?.bucket(), id.as_bytes());
+        let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let words = format!("{does} in register `{name}` (id {hash:016x})");
         self.control.order_in_words(caller, words, Command::Note).await.map(drop)
     }

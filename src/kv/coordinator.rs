@@ -24,7 +24,7 @@ pub mod write;
 /// A write as it was asked for.
 #[derive(Debug, Clone)]
 pub struct WriteRequest {
-    pub place: IndexKey,
+    pub key: IndexKey,
     pub update: Update,
     /// `?w=`, checked.
     pub w: Option<u8>,
@@ -36,8 +36,8 @@ pub struct WriteRequest {
 
 impl WriteRequest {
     /// With the whole time that a request may take.
-    pub fn new(place: IndexKey, update: Update, w: Option<u8>) -> Self {
-        Self { place, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
+    pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
+        Self { key, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
     }
 }
 
@@ -50,18 +50,18 @@ pub struct Done {
 }
 
 /// What a write to this place needs, with more owners where the client wants more.
-fn write_rules(view: &View, place: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
-    let known = view.bucket(place.bucket())?;
+fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>> {
+    let known = view.bucket(key.bucket())?;
     let raised = |quorum: Quorum| {
         let need = quorum.need.max(w.map_or(0, usize::from)).min(quorum.owners.len());
         Quorum { need, ..quorum }
     };
-    Some(view.assignment(place.partition()).writes(known.numbers).map(rule).map(raised).collect())
+    Some(view.assignment(key.partition()).writes(known.numbers).map(rule).map(raised).collect())
 }
 
 /// The bucket went in between.
-pub fn bucket_gone(place: &IndexKey) -> NodeError {
-    NodeError::NoSuchBucket { name: format!("number {}", place.bucket().0) }
+pub fn bucket_gone(key: &IndexKey) -> NodeError {
+    NodeError::NoSuchBucket { name: format!("number {}", key.bucket().0) }
 }
 
 /// How a write ended, for the node that forwarded it.

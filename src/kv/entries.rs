@@ -35,7 +35,7 @@ pub struct Entries {
 #[derive(Clone)]
 pub(crate) struct Logged {
     pub to: (BucketId, Addressees),
-    pub place: IndexKey,
+    pub key: IndexKey,
     pub object: Arc<Object>,
 }
 
@@ -63,13 +63,13 @@ impl Keys {
         context.add_run(id.number);
         let content = Content::Value { content_type: String::new(), body: change.encode() };
         let siblings = vec![Sibling { dot: id.number, stamp: change.version.stamp, expires_ms: None, content }];
-        Logged { to, place: id.place(), object: Arc::new(Object { context, siblings, ops: Vec::new() }) }
+        Logged { to, key: id.index_key(), object: Arc::new(Object { context, siblings, ops: Vec::new() }) }
     }
 
     /// Writes an entry that goes with no value, for these sinks of a bucket. Returns when enough owners hold it.
     pub async fn log_for(&self, to: (BucketId, Addressees), bucket: BucketId, change: Change) -> Result<(), NodeError> {
         let id = self.next_entry(to, ring::partition_of(bucket, &change.key.0), change.logged_ms);
-        self.write_to_log(id.place(), change.encode(), None, Context::new()).await
+        self.write_to_log(id.index_key(), change.encode(), None, Context::new()).await
     }
 
     /// The same for all sinks of a bucket, if it has any.
@@ -86,12 +86,12 @@ impl Keys {
         progress: &Progress,
         replaced: Context,
     ) -> Result<(), NodeError> {
-        self.write_to_log(segment.place(), progress.encode(), Some(PROGRESS_TTL_MS), replaced).await
+        self.write_to_log(segment.index_key(), progress.encode(), Some(PROGRESS_TTL_MS), replaced).await
     }
 
     async fn write_to_log(
         &self,
-        place: IndexKey,
+        key: IndexKey,
         body: Blob,
         ttl_ms: Option<u64>,
         replaced: Context,
@@ -105,7 +105,7 @@ impl Keys {
             keyed: false,
             op_until_ms: Some(now_ms() + time::millis(OPERATION_BUDGET)),
         };
-        let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place, update, None) };
+        let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(key, update, None) };
         self.write(&self.view(), wanted).await.map(drop)
     }
 }
@@ -114,7 +114,7 @@ impl Keys {
 pub struct Unsent(pub BTreeMap<BucketId, Option<BTreeSet<Vec<u8>>>>);
 
 impl Unsent {
-    pub fn contains(&self, place: &IndexKey) -> bool {
-        self.0.get(&place.bucket()).is_some_and(|keys| keys.as_ref().is_none_or(|keys| keys.contains(place.user_key())))
+    pub fn contains(&self, key: &IndexKey) -> bool {
+        self.0.get(&key.bucket()).is_some_and(|keys| keys.as_ref().is_none_or(|keys| keys.contains(key.user_key())))
     }
 }

@@ -90,8 +90,8 @@ impl Keys {
         &self.0.strong
     }
 
-    fn is_strong(&self, place: &IndexKey) -> bool {
-        self.view().bucket(place.bucket()).is_some_and(|known| known.kind.is_strong())
+    fn is_strong(&self, key: &IndexKey) -> bool {
+        self.view().bucket(key.bucket()).is_some_and(|known| known.kind.is_strong())
     }
 
     /// Frees the space of a removed bucket on this node.
@@ -104,7 +104,7 @@ impl Keys {
         self.0.cluster.question_at(view, partition, self.0.store.floor(partition), left_ms, request)
     }
 
-    pub fn wait_for_all_of_it(&self) -> Result<(), NodeError> {
+    pub fn wait_for_index(&self) -> Result<(), NodeError> {
         let store = &self.0.store;
         let caught_up = store.progress().wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET);
         caught_up.map_err(|_stalled| NodeError::TooSlow { budget: OPERATION_BUDGET })

@@ -119,10 +119,10 @@ impl Keys {
         key: &Key,
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
-        let (place, merged) = (IndexKey::new(bucket.id, key), self.get_from(view, bucket, key, options));
+        let (index_key, merged) = (IndexKey::new(bucket.id, key), self.get_from(view, bucket, key, options));
         let Some((names, strong)) = view.state.strong_fields(bucket.id) else { return merged.await };
         let (merged, strong) = join(merged, self.read_strong(&IndexKey::new(strong.id, key))).await;
-        let merged = merged?.unwrap_or_else(|| self.value_of(&place, Arc::default()));
+        let merged = merged?.unwrap_or_else(|| self.value_of(&index_key, Arc::default()));
         let (strong, unavailable) = match strong {
             Ok(strong) => (strong, Vec::new()),
             Err(error) if merged.object.live(merged.now_ms).next().is_none() => return Err(error),
@@ -133,22 +133,22 @@ impl Keys {
     }
 
     /// Whether so many owners are known to be down that asking them would only cost time.
-    pub(super) fn lacks_read_quorum(&self, place: &IndexKey) -> bool {
+    pub(super) fn lacks_read_quorum(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let Some(known) = view.bucket(place.bucket()) else { return false };
-        let rule = view.assignment(place.partition()).reads(known.numbers);
+        let Some(known) = view.bucket(key.bucket()) else { return false };
+        let rule = view.assignment(key.partition()).reads(known.numbers);
         rule.owners.iter().filter(|owner| self.0.cluster.is_up(**owner)).count() < rule.need
     }
 
     /// A read that may miss a write anyway goes on with one owner, so that a minority can read what it writes.
-    pub(super) async fn read_weak_record(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
-        if !self.lacks_read_quorum(place) {
-            match self.read_object(place, Level::default(), now_ms() + OPTIONAL_QUORUM_MS).await {
+    pub(super) async fn read_weak_record(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        if !self.lacks_read_quorum(key) {
+            match self.read_object(key, Level::default(), now_ms() + OPTIONAL_QUORUM_MS).await {
                 Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
                 found => return found,
             }
         }
-        self.read_one(place, now_ms() + time::millis(OPERATION_BUDGET)).await
+        self.read_one(key, now_ms() + time::millis(OPERATION_BUDGET)).await
     }
 
     /// Meets every acknowledged write, also in a bucket whose own reads may miss one. It asks all live owners if the first
@@ -156,20 +156,20 @@ impl Keys {
     pub async fn read_acknowledged(
         &self,
         bucket: &Bucket,
-        place: &IndexKey,
+        key: &IndexKey,
         writes: &[Dot],
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        let owners = self.view().assignment(place.partition()).reads(bucket.numbers).owners.len();
+        let owners = self.view().assignment(key.partition()).reads(bucket.numbers).owners.len();
         let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
             let level = Level { r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(), ..Level::default() };
-            self.read_object(place, level, now_ms() + time::millis(OPERATION_BUDGET))
+            self.read_object(key, level, now_ms() + time::millis(OPERATION_BUDGET))
         };
         let found = read(0).await?;
         if writes.iter().all(|dot| found.as_ref().is_some_and(|object| object.context.covers(*dot))) {
             return Ok(found);
         }
-        read(self.0.cluster.live_owners(place).len()).await
+        read(self.0.cluster.live_owners(key).len()).await
     }
 }
 

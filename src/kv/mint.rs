@@ -51,14 +51,14 @@ pub struct Version {
 }
 
 impl Version {
-    fn change(&self, place: &IndexKey, update: &Update) -> Change {
+    fn change(&self, index_key: &IndexKey, update: &Update) -> Change {
         if update.kind == Kind::Map {
-            let key = Blob(place.user_key().to_vec().into());
+            let key = Blob(index_key.user_key().to_vec().into());
             return Change::of_record(key, (self.stamp, self.dot), Cause::Write(update.op), time::wall_ms());
         }
         let stored = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
         Change {
-            key: Blob(place.user_key().to_vec().into()),
+            key: Blob(index_key.user_key().to_vec().into()),
             version: stored.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
             replaces: self.replaces.clone(),
             cause: Cause::Write(update.op),
@@ -86,14 +86,14 @@ impl Keys {
     pub(crate) fn mint(
         &self,
         view: &View,
-        place: &IndexKey,
+        key: &IndexKey,
         update: &Update,
         rule: Rule<'_>,
     ) -> Result<Minted, NodeError> {
-        let log = view.log_of(place.bucket());
-        let room = self.check_room(place, update, rule, log.map(|(log, _)| log));
-        let (pending, version) = self.0.store.update(place, |old, next| {
-            let new = self.next_version(place.bucket(), next);
+        let log = view.log_of(key.bucket());
+        let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
+        let (pending, version) = self.0.store.update(key, |old, next| {
+            let new = self.next_version(key.bucket(), next);
             let dot = Dot { actor: new.actor, counter: new.counter };
             let outcome = match rule {
                 Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
@@ -118,7 +118,7 @@ impl Keys {
                         .map(|old| replaced(old, &object))
                         .unwrap_or_default();
                     let version = Version { object, dot, context, stamp, is_repeat: false, replaces, entry: None };
-                    self.decide(place, update, log, version)
+                    self.decide(key, update, log, version)
                 }
                 (Outcome::Duplicate { context, stamp }, _) => {
                     let seen = old.and_then(|old| {
@@ -127,8 +127,8 @@ impl Keys {
                     let Some((object, dot)) = seen else { return Decision::Confirm(Err(NodeError::Unknown)) };
                     let version =
                         Version { object, dot, context, stamp, is_repeat: true, replaces: Vec::new(), entry: None };
-                    let is_answered = || self.0.answered.find((place.bucket(), update.op)).is_some();
-                    self.decide(place, update, log.filter(|_| !is_answered()), version)
+                    let is_answered = || self.0.answered.find((key.bucket(), update.op)).is_some();
+                    self.decide(key, update, log.filter(|_| !is_answered()), version)
                 }
                 (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }
@@ -138,7 +138,7 @@ impl Keys {
 
     fn check_room(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         update: &Update,
         rule: Rule<'_>,
         log: Option<BucketId>,
@@ -149,14 +149,14 @@ impl Keys {
         }
         log.map_or(Ok(()), |log| self.check_log_room(log))?;
         // These two free space.
-        let is_progress = entry::is_log(place.bucket()) && place.user_key().first() == Some(&entry::PROGRESS);
+        let is_progress = entry::is_log(key.bucket()) && key.user_key().first() == Some(&entry::PROGRESS);
         if update.action == Action::Delete || is_progress { Ok(()) } else { self.0.disk.check_space() }
     }
 
     /// A repeat that was not answered here gets an entry too: its value may have come here by repair, without one.
     fn decide(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         update: &Update,
         log: Option<(BucketId, Addressees)>,
         mut version: Version,
@@ -168,8 +168,8 @@ impl Keys {
                 None => Decision::Confirm(Ok(Some(version))),
             };
         };
-        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
-        let entry = Box::new((logged.place.clone(), Arc::clone(&logged.object)));
+        let logged = self.new_entry(to, key.partition(), &version.change(key, update));
+        let entry = Box::new((logged.key.clone(), Arc::clone(&logged.object)));
         version.entry = Some(Box::new(logged));
         Decision::Log(entry, object, Ok(Some(version)))
     }
@@ -178,23 +178,22 @@ impl Keys {
     pub(super) fn log_again(
         &self,
         to: (BucketId, Addressees),
-        place: &IndexKey,
+        key: &IndexKey,
         update: &Update,
         version: &mut Version,
     ) -> Result<Option<Pending>, NodeError> {
-        let logged = self.new_entry(to, place.partition(), &version.change(place, update));
-        let (pending, ()) =
-            self.0.store.update(&logged.place, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
+        let logged = self.new_entry(to, key.partition(), &version.change(key, update));
+        let (pending, ()) = self.0.store.update(&logged.key, |_, _| Decision::Store(Arc::clone(&logged.object), ()))?;
         version.entry = Some(Box::new(logged));
         Ok(pending)
     }
 
     /// The object of a restored key, for a merge. It has an actor of its own, because no partition counts its dots.
-    pub(super) fn mint_restored(&self, place: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
+    pub(super) fn mint_restored(&self, key: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
         let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
         let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
         let now_ms = time::wall_ms();
-        let stamp = Stamp::after(now_ms, self.0.store.purged(place.partition()));
+        let stamp = Stamp::after(now_ms, self.0.store.purged(key.partition()));
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 

@@ -21,7 +21,7 @@ use ringfort_store::partition::{Pending, StoreError};
 
 /// A merge on its way to this node's disk.
 struct Merging {
-    place: IndexKey,
+    key: IndexKey,
     kind: Kind,
     epoch: u64,
     pending: Option<Pending>,
@@ -42,8 +42,8 @@ impl Replica {
     }
 
     /// What this node holds durably at a place.
-    pub fn holding(&self, place: &IndexKey) -> Holding {
-        let object = match self.store.read(place) {
+    pub fn holding(&self, key: &IndexKey) -> Holding {
+        let object = match self.store.read(key) {
             Ok(Some(object)) => object,
             Ok(None) => return Holding::Nothing,
             Err(_damaged) => return Holding::Damaged,
@@ -55,21 +55,21 @@ impl Replica {
     }
 
     /// What is held, for people: owners only, so that what is left of a partition given up is not taken for a copy.
-    pub fn show(&self, view: &View, place: &WireKey) -> Response {
-        let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
-        let Some(Known { numbers, .. }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.assignment(place.partition()).is_owner(self.cluster.who.node, numbers) {
+    pub fn show(&self, view: &View, key: &WireKey) -> Response {
+        let Some(key) = key.get() else { return Response::Refused(Why::NotYet) };
+        let Some(Known { numbers, .. }) = view.bucket(key.bucket()) else { return Response::Refused(Why::NotYet) };
+        if !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
             return Response::Refused(Why::NotOwner);
         }
-        Response::Where(self.holding(&place))
+        Response::Where(self.holding(&key))
     }
 
     /// What is durable at a place.
-    pub fn held(&self, place: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
-        let place = place.get().ok_or(Why::NotYet)?;
+    pub fn held(&self, key: &WireKey) -> Result<(IndexKey, Option<Arc<Object>>), Why> {
+        let key = key.get().ok_or(Why::NotYet)?;
         // What is damaged here is not served; others have it.
-        let object = self.store.read(&place).map_err(|_damaged| Why::NotYet)?;
-        Ok((place, object))
+        let object = self.store.read(&key).map_err(|_damaged| Why::NotYet)?;
+        Ok((key, object))
     }
 
     /// Merges objects that were sent at this time of the sender's steady clock, and returns when all are durable.
@@ -84,10 +84,10 @@ impl Replica {
                 *one = Err(Merged::Refused);
             }
         }
-        let held = |Merging { place, kind, epoch, .. }| {
-            let newest = if kind == Kind::Lww { self.store.newest(&place) } else { Ok(None) };
+        let held = |Merging { key, kind, epoch, .. }| {
+            let newest = if kind == Kind::Lww { self.store.newest(&key) } else { Ok(None) };
             let top = newest.map_err(|_damaged| Merged::Refused)?.and_then(|object| object.top());
-            Ok((place.partition(), epoch, top))
+            Ok((key.partition(), epoch, top))
         };
         let all: Vec<_> = all.into_iter().map(|one| one.and_then(held)).collect();
         // Meanwhile this node may have adopted a newer layout, and given the partition's new owners all that it had. The
@@ -103,16 +103,16 @@ impl Replica {
     }
 
     fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Merging, Merged> {
-        let place = merge.place.get().ok_or(Merged::Refused)?;
-        if view.assignment(place.partition()).is_over(merge.epoch) {
+        let key = merge.key.get().ok_or(Merged::Refused)?;
+        if view.assignment(key.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
         }
-        let Known { kind, .. } = view.bucket(place.bucket()).ok_or(Merged::Refused)?;
-        let mut object = merge.object.open(&place).map_err(|_damaged| Merged::Refused)?;
+        let Known { kind, .. } = view.bucket(key.bucket()).ok_or(Merged::Refused)?;
+        let mut object = merge.object.open(&key).map_err(|_damaged| Merged::Refused)?;
         object.rebase(sent_ms, now_ms);
-        match self.store.merge(&place, &object, kind, merge.floor) {
-            Ok(pending) => Ok(Merging { place, kind, epoch: merge.epoch, pending }),
-            Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.store.floor(place.partition()))),
+        match self.store.merge(&key, &object, kind, merge.floor) {
+            Ok(pending) => Ok(Merging { key, kind, epoch: merge.epoch, pending }),
+            Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.store.floor(key.partition()))),
             Err(_) => Err(Merged::Refused),
         }
     }
@@ -123,16 +123,16 @@ impl Replica {
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
         }
-        let Forwarded { job, place, action, basis, condition, op, keyed, w } = forwarded;
-        let Some(place) = place.get() else { return Response::Refused(Why::NotYet) };
-        let Some(Known { kind, numbers }) = view.bucket(place.bucket()) else { return Response::Refused(Why::NotYet) };
-        if !view.assignment(place.partition()).is_owner(self.cluster.who.node, numbers) {
+        let Forwarded { job, key, action, basis, condition, op, keyed, w } = forwarded;
+        let Some(key) = key.get() else { return Response::Refused(Why::NotYet) };
+        let Some(Known { kind, numbers }) = view.bucket(key.bucket()) else { return Response::Refused(Why::NotYet) };
+        if !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
             return Response::Refused(Why::NotOwner);
         }
         let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
         let op_until_ms = Some(now_ms() + time::millis(kept));
         let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
-        let wanted = WriteRequest { place, update, w, deadline_ms, may_repeat: true };
+        let wanted = WriteRequest { key, update, w, deadline_ms, may_repeat: true };
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
         worker::spawn("forwarded write", async move {

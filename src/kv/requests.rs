@@ -161,10 +161,10 @@ impl Keys {
     pub(super) fn check_write(
         view: &View,
         bucket: &Bucket,
-        place: &IndexKey,
+        key: &IndexKey,
         options: &WriteOptions,
     ) -> Result<Vec<NodeId>, NodeError> {
-        let owners = owners_of(view, bucket, place);
+        let owners = owners_of(view, bucket, key);
         if bucket.definition.kind.is_strong() && options.w.is_some_and(|w| w != bucket.definition.w) {
             let reason = "a write to a strong bucket always waits for a majority; leave `w` out".to_owned();
             return Err(NodeError::OutOfRange { field: "w", reason });
@@ -180,23 +180,23 @@ impl Keys {
         action: Action,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let place = IndexKey::new(bucket.id, key);
-        let owners = Self::check_write(view, bucket, &place, &options)?;
+        let index_key = IndexKey::new(bucket.id, key);
+        let owners = Self::check_write(view, bucket, &index_key, &options)?;
         let w = options.w;
-        let update = self.update_of(bucket, &place, action, options)?;
+        let update = self.update_of(bucket, &index_key, action, options)?;
         let (Done { context, stamp, acked_by }, etag, siblings) = if bucket.definition.kind.is_strong() {
             let stores = update.action != Action::Delete;
-            let (done, etag) = Box::pin(self.write_strong(&place, update)).await?;
+            let (done, etag) = Box::pin(self.write_strong(&index_key, update)).await?;
             (done, stores.then_some(etag), None)
         } else {
-            let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, w) };
+            let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(index_key.clone(), update, w) };
             let (deadline_ms, counts) = (wanted.deadline_ms, bucket.definition.kind == Kind::Siblings);
             let done = self.write(view, wanted).await?;
-            (done, None, if counts { Box::pin(self.count_siblings(&place, deadline_ms)).await } else { None })
+            (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline_ms)).await } else { None })
         };
         Ok(Receipt {
             outcome: "ok",
-            context: token::encode(&self.0.context_secret, &place, &context),
+            context: token::encode(&self.0.context_secret, &index_key, &context),
             acked_by,
             owners,
             synced: true,
@@ -208,7 +208,7 @@ impl Keys {
     }
 
     /// Writes a strong key. Returns also the ETag of the new value.
-    pub async fn write_strong(&self, place: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
+    pub async fn write_strong(&self, key: &IndexKey, update: Update) -> Result<(Done, String), NodeError> {
         let Update { action, condition, op, keyed, .. } = update;
         match action {
             Action::Put { ttl_ms: Some(_), .. } => {
@@ -218,39 +218,39 @@ impl Keys {
             Action::Delete => {}
         }
         let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
-        let Written { dot, stamp, accepted_by } = self.0.strong.write(place, operation).await?;
+        let Written { dot, stamp, accepted_by } = self.0.strong.write(key, operation).await?;
         let mut context = Context::new();
         context.add(dot);
         Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
     }
 
     /// Reads a strong key, in the form that other kinds have.
-    pub(super) async fn read_strong(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
-        Ok(self.0.strong.read(place).await?.map(|value| Arc::new(cell::plain(value))))
+    pub(super) async fn read_strong(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
+        Ok(self.0.strong.read(key).await?.map(|value| Arc::new(cell::plain(value))))
     }
 
     /// Stores a value in a bucket that no request can name.
     pub async fn put_internal(&self, view: &View, bucket: &Bucket, key: &Key, action: Action) -> Result<(), NodeError> {
-        let place = IndexKey::new(bucket.id, key);
-        let update = self.update_of(bucket, &place, action, WriteOptions::default())?;
-        self.write(view, WriteRequest::new(place, update, None)).await.map(drop)
+        let index_key = IndexKey::new(bucket.id, key);
+        let update = self.update_of(bucket, &index_key, action, WriteOptions::default())?;
+        self.write(view, WriteRequest::new(index_key, update, None)).await.map(drop)
     }
 
     /// Replaces some siblings of a key in a bucket that no request can name.
     pub async fn replace_internal(
         &self,
         bucket: &str,
-        place: &IndexKey,
+        key: &IndexKey,
         action: Action,
         replaced: Context,
     ) -> Result<(), NodeError> {
         let view = self.view();
-        let bucket = view.state.buckets.get(bucket).ok_or_else(|| bucket_gone(place))?;
+        let bucket = view.state.buckets.get(bucket).ok_or_else(|| bucket_gone(key))?;
         let update = Update {
             basis: Basis::Read(Some(replaced)),
-            ..self.update_of(bucket, place, action, WriteOptions::default())?
+            ..self.update_of(bucket, key, action, WriteOptions::default())?
         };
-        self.write(&view, WriteRequest { may_repeat: false, ..WriteRequest::new(place.clone(), update, None) })
+        self.write(&view, WriteRequest { may_repeat: false, ..WriteRequest::new(key.clone(), update, None) })
             .await
             .map(drop)
     }
@@ -258,41 +258,36 @@ impl Keys {
     /// Reads a value of a bucket that no request can name.
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
         let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
-        let (object, wall_ms) = (self.read_place(&IndexKey::new(id, key), None).await?, time::wall_ms());
+        let (object, wall_ms) = (self.read_key(&IndexKey::new(id, key), None).await?, time::wall_ms());
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
     /// What a read quorum holds of a place, perhaps together with one certain owner.
-    pub async fn read_place(
-        &self,
-        place: &IndexKey,
-        including: Option<NodeId>,
-    ) -> Result<Option<Arc<Object>>, NodeError> {
+    pub async fn read_key(&self, key: &IndexKey, including: Option<NodeId>) -> Result<Option<Arc<Object>>, NodeError> {
         // It needs no certain owner: a linearizable read settles whatever any owner has accepted before.
-        if self.is_strong(place) {
-            return Box::pin(self.read_strong(place)).await;
+        if self.is_strong(key) {
+            return Box::pin(self.read_strong(key)).await;
         }
-        if self.is_alone(self.view().assignment(place.partition())) {
-            return Ok(self.0.store.read(place)?);
+        if self.is_alone(self.view().assignment(key.partition())) {
+            return Ok(self.0.store.read(key)?);
         }
-        self.read_object(place, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET))
-            .await
+        self.read_object(key, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET)).await
     }
 
     /// How many values the nearest owner has of a key, where there are several.
-    async fn count_siblings(&self, place: &IndexKey, deadline_ms: u64) -> Option<usize> {
+    async fn count_siblings(&self, key: &IndexKey, deadline_ms: u64) -> Option<usize> {
         // The write is done: nobody waits long for a count.
-        let object = timeout(COUNT_BUDGET, self.read_one(place, deadline_ms)).await.ok()?.ok()??;
+        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline_ms)).await.ok()?.ok()??;
         Some(object.live(time::wall_ms()).count()).filter(|count| *count > 1)
     }
 
     /// Writes here, over the owners, or at one of them.
     pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
-        let place = &wanted.place;
-        let assignment = view.assignment(place.partition());
-        let Some(known) = view.bucket(place.bucket()) else { return Err(bucket_gone(place)) };
+        let key = &wanted.key;
+        let assignment = view.assignment(key.partition());
+        let Some(known) = view.bucket(key.bucket()) else { return Err(bucket_gone(key)) };
         if known.kind.is_strong() {
-            return Ok(Box::pin(self.write_strong(&wanted.place, wanted.update)).await?.0);
+            return Ok(Box::pin(self.write_strong(&wanted.key, wanted.update)).await?.0);
         }
         let me = self.me();
         let stored_here = self.is_alone(assignment);
@@ -302,13 +297,13 @@ impl Keys {
             if is_once {
                 wanted.update.never_repeats();
             }
-            let Minted { version, pending } = self.mint(view, place, &wanted.update, Rule::Always)?;
+            let Minted { version, pending } = self.mint(view, key, &wanted.update, Rule::Always)?;
             let Version { context, stamp, .. } = version.ok_or(NodeError::Unknown)?;
             if let Some(pending) = pending {
                 pending.durable().await?;
             }
             // Others may have come to own it meanwhile: then it is theirs as well, as an operation that is known here.
-            if self.view().assignment(place.partition()).epoch == assignment.epoch {
+            if self.view().assignment(key.partition()).epoch == assignment.epoch {
                 return Ok(Done { context, stamp, acked_by: vec![me] });
             }
             if is_once {
@@ -332,10 +327,10 @@ impl Keys {
     }
 
     /// Whether this node is among the owners of a place.
-    pub fn owns(&self, place: &IndexKey) -> bool {
+    pub fn owns(&self, key: &IndexKey) -> bool {
         let view = self.view();
-        let known = view.bucket(place.bucket());
-        known.is_some_and(|known| view.assignment(place.partition()).is_owner(self.me(), known.numbers))
+        let known = view.bucket(key.bucket());
+        known.is_some_and(|known| view.assignment(key.partition()).is_owner(self.me(), known.numbers))
     }
 
     /// Whether this node is the only one that has to do with a partition.
@@ -385,11 +380,11 @@ impl Keys {
     pub fn update_of(
         &self,
         bucket: &Bucket,
-        place: &IndexKey,
+        key: &IndexKey,
         action: Action,
         options: WriteOptions,
     ) -> Result<Update, NodeError> {
-        let read = options.context.map(|text| token::decode(&self.0.context_secret, place, &text)).transpose()?;
+        let read = options.context.map(|text| token::decode(&self.0.context_secret, key, &text)).transpose()?;
         let condition = match (options.if_absent, options.if_match) {
             (true, _) => Condition::Absent,
             (false, Some(etags)) => Condition::Matches(etags),
@@ -398,7 +393,7 @@ impl Keys {
         let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
         let (op, keyed, lives) = match options.idempotency {
             Some(name) => {
-                let id = checksum::sha256_16(&[&self.view().operation_scope(place), b"\0", &name]);
+                let id = checksum::sha256_16(&[&self.view().operation_scope(key), b"\0", &name]);
                 (OpId(u128::from_le_bytes(id)), true, KEYED_OP_TTL)
             }
             None => (self.0.ops.next(), false, OPERATION_BUDGET),
@@ -437,47 +432,47 @@ impl Keys {
         key: &Key,
         options: ReadOptions,
     ) -> Result<Option<Value>, NodeError> {
-        let place = IndexKey::new(bucket.id, key);
+        let index_key = IndexKey::new(bucket.id, key);
         if options.r.is_some() && !bucket.definition.kind.is_strong() {
-            let owners = view.assignment(place.partition()).write_owners(bucket.numbers).count();
+            let owners = view.assignment(index_key.partition()).write_owners(bucket.numbers).count();
             check_raised("r", options.r, bucket.definition.r, bucket.definition.n, owners)?;
         }
         let object = if bucket.definition.kind.is_strong() {
-            Box::pin(self.read_strong(&place)).await?
-        } else if self.is_alone(view.assignment(place.partition())) {
-            self.0.store.read(&place)?
+            Box::pin(self.read_strong(&index_key)).await?
+        } else if self.is_alone(view.assignment(index_key.partition())) {
+            self.0.store.read(&index_key)?
         } else if bucket.definition.kind == Kind::Map
             && bucket.definition.is_weak()
             && options == ReadOptions::default()
         {
-            Box::pin(self.read_weak_record(&place)).await?
+            Box::pin(self.read_weak_record(&index_key)).await?
         } else {
             let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
             let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
             match options.consistency {
-                Consistency::Local => self.read_one(&place, deadline_ms).await?,
-                Consistency::Quorum | Consistency::All => self.read_object(&place, level, deadline_ms).await?,
+                Consistency::Local => self.read_one(&index_key, deadline_ms).await?,
+                Consistency::Quorum | Consistency::All => self.read_object(&index_key, level, deadline_ms).await?,
             }
         };
-        Ok(object.map(|object| self.value_of(&place, object)))
+        Ok(object.map(|object| self.value_of(&index_key, object)))
     }
 
     /// Whether a key held this object at some moment at or after the one at which it held `known`.
-    pub fn is_not_older(&self, place: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
+    pub fn is_not_older(&self, key: &IndexKey, object: &Object, known: Option<&Object>) -> bool {
         match known {
             Some(known) if object.context.includes(&known.context) => true,
             // A strong key that is absent tells nothing of its past.
-            None => !self.is_strong(place),
-            Some(known) => self.is_strong(place) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
+            None => !self.is_strong(key),
+            Some(known) => self.is_strong(key) && object.top().map(|top| top.0) > known.top().map(|top| top.0),
         }
     }
 
-    pub fn value_of(&self, place: &IndexKey, object: Arc<Object>) -> Value {
-        let encode = |context| token::encode(&self.0.context_secret, place, context);
+    pub fn value_of(&self, key: &IndexKey, object: Arc<Object>) -> Value {
+        let encode = |context| token::encode(&self.0.context_secret, key, context);
         let (context, unavailable) = if map::top(&object).is_some() {
             (
                 encode(&map::client_context(&object)),
-                self.view().state.schema(place.bucket()).strong.iter().cloned().collect(),
+                self.view().state.schema(key.bucket()).strong.iter().cloned().collect(),
             )
         } else {
             (encode(&object.context), Vec::new())
@@ -489,17 +484,17 @@ impl Keys {
     ///
     /// # Errors
     /// [`NodeError::NoSuchBucket`].
-    pub fn place_of(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
+    pub fn key_owners(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {
         let view = self.view();
         let bucket = view.named(bucket)?;
-        let place = IndexKey::new(bucket.id, key);
-        Ok(KeyOwners { partition: place.partition(), owners: owners_of(&view, bucket, &place) })
+        let index_key = IndexKey::new(bucket.id, key);
+        Ok(KeyOwners { partition: index_key.partition(), owners: owners_of(&view, bucket, &index_key) })
     }
 }
 
 /// Those that keep a key.
-fn owners_of(view: &View, bucket: &Bucket, place: &IndexKey) -> Vec<NodeId> {
-    view.assignment(place.partition()).write_owners(bucket.numbers).collect()
+fn owners_of(view: &View, bucket: &Bucket, key: &IndexKey) -> Vec<NodeId> {
+    view.assignment(key.partition()).write_owners(bucket.numbers).collect()
 }
 
 /// `?w=` and `?r=` may only raise.

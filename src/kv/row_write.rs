@@ -87,7 +87,7 @@ enum Need {
 
 /// The strong fields of a record, and their place.
 struct StrongFields {
-    place: IndexKey,
+    key: IndexKey,
     patch: Patch,
 }
 
@@ -128,7 +128,7 @@ impl RowWrite {
             Self::Alone { effect, pending, epoch, wanted } => {
                 pending.durable_blocking()?;
                 // Nodes that became owners before it was durable need it too.
-                if kv.view().assignment(wanted.place.partition()).epoch != epoch {
+                if kv.view().assignment(wanted.key.partition()).epoch != epoch {
                     kv.write_row_in_task(wanted, Need::Known(effect)).durable_blocking(kv)?;
                 }
                 Ok(effect)
@@ -155,21 +155,21 @@ impl Keys {
         action: Action,
         existing: ExistingRow,
     ) -> Result<RowWrite, NodeError> {
-        let place = IndexKey::new(bucket.id, key);
+        let index_key = IndexKey::new(bucket.id, key);
         let ttl_ms = action.ttl_ms().or(bucket.definition.ttl_ms);
         let update = self.row_update(bucket.definition.kind, action.living(ttl_ms), existing);
         let view = self.view();
-        let assignment = view.assignment(place.partition());
+        let assignment = view.assignment(index_key.partition());
         if view.state.strong_fields(bucket.id).is_some() {
-            return Ok(self.write_both_in_task(WriteRequest::new(place, update, None), existing));
+            return Ok(self.write_both_in_task(WriteRequest::new(index_key, update, None), existing));
         }
         if update.kind.is_strong() {
             let condition = if existing == ExistingRow::Keep { Condition::Absent } else { Condition::None };
-            let wanted = WriteRequest::new(place, Update { condition, ..update }, None);
+            let wanted = WriteRequest::new(index_key, Update { condition, ..update }, None);
             return Ok(self.write_row_in_task(wanted, Need::AskOwners(existing)));
         }
         if !self.is_alone(assignment) {
-            return Ok(self.replicate_row(WriteRequest::new(place, update, None), existing));
+            return Ok(self.replicate_row(WriteRequest::new(index_key, update, None), existing));
         }
         let written = Cell::new(Effect::Added);
         let is_there = |old: &Object| {
@@ -177,9 +177,9 @@ impl Keys {
             written.set(comparison.effect);
             !comparison.must_write
         };
-        let Minted { version, pending } = self.mint(&view, &place, &update, Rule::Unless(&is_there))?;
+        let Minted { version, pending } = self.mint(&view, &index_key, &update, Rule::Unless(&is_there))?;
         let effect = if version.is_some_and(|version| !version.is_repeat) { written.get() } else { Effect::Unchanged };
-        let (epoch, wanted) = (assignment.epoch, WriteRequest::new(place, update, None));
+        let (epoch, wanted) = (assignment.epoch, WriteRequest::new(index_key, update, None));
         Ok(pending.map_or(RowWrite::Stored(effect), |pending| RowWrite::Alone { effect, pending, epoch, wanted }))
     }
 
@@ -202,7 +202,7 @@ impl Keys {
     fn replicate_row(&self, wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         // A row that replaces and differs here is written whatever others hold; they need not be asked.
         let here =
-            (existing == ExistingRow::Replace && self.owns(&wanted.place)).then(|| self.0.store.newest(&wanted.place));
+            (existing == ExistingRow::Replace && self.owns(&wanted.key)).then(|| self.0.store.newest(&wanted.key));
         let compared =
             here.and_then(Result::ok).map(|here| Comparison::of(here.as_deref(), &wanted.update.action, existing));
         let known = compared.filter(|it| it.must_write).map(|it| it.effect);
@@ -226,7 +226,7 @@ impl Keys {
     fn write_both_in_task(&self, mut wanted: WriteRequest, existing: ExistingRow) -> RowWrite {
         let kv = self.clone();
         in_task(async move {
-            let strong = kv.take_strong_fields(&wanted.place, &mut wanted.update.action)?;
+            let strong = kv.take_strong_fields(&wanted.key, &mut wanted.update.action)?;
             let effect = kv.write_row(&wanted, Need::AskOwners(existing)).await?;
             kv.write_strong_fields(strong, existing, effect).await
         })
@@ -241,25 +241,25 @@ impl Keys {
         existing: ExistingRow,
     ) -> RowWrite {
         let kv = self.clone();
-        let place = IndexKey::new(bucket.id, key);
+        let index_key = IndexKey::new(bucket.id, key);
         let kind = bucket.definition.kind;
         in_task(async move {
-            let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&place, first))?;
+            let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&index_key, first))?;
             let is_kept = existing == ExistingRow::Keep
-                && kv.read_place(&place, None).await?.is_some_and(|old| old.live(time::wall_ms()).next().is_some());
+                && kv.read_key(&index_key, None).await?.is_some_and(|old| old.live(time::wall_ms()).next().is_some());
             if !is_kept {
-                kv.merge_row(place.clone(), kv.mint_restored(&place, kind, &values)?).await?;
+                kv.merge_row(index_key.clone(), kv.mint_restored(&index_key, kind, &values)?).await?;
             }
             kv.write_strong_fields(strong, existing, if is_kept { Effect::Unchanged } else { Effect::Added }).await
         })
     }
 
-    async fn merge_row(&self, place: IndexKey, object: Object) -> Result<(), NodeError> {
+    async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
         let until_ms = now_ms() + time::millis(MERGED_ROW_BUDGET);
-        let mut row = [Foreign { place, object, floor: 0 }];
+        let mut row = [Foreign { key, object, floor: 0 }];
         loop {
             self.0.disk.check_space()?;
-            row[0].floor = self.0.store.floor(row[0].place.partition());
+            row[0].floor = self.0.store.floor(row[0].key.partition());
             match self.absorb(&self.view(), &row).await.pop() {
                 Some(Ok(true)) => return Ok(()),
                 _ if now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
@@ -270,16 +270,15 @@ impl Keys {
     }
 
     /// Takes the strong fields out of a record. None if it has none.
-    fn take_strong_fields(&self, place: &IndexKey, record: &mut Action) -> Result<Option<StrongFields>, NodeError> {
+    fn take_strong_fields(&self, key: &IndexKey, record: &mut Action) -> Result<Option<StrongFields>, NodeError> {
         let view = self.view();
-        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(place.bucket()), record)
-        else {
+        let (Some((names, strong)), Action::Put { body, .. }) = (view.state.strong_fields(key.bucket()), record) else {
             return Ok(None);
         };
         let (merged, patch) = map::split(&String::from_utf8_lossy(&body.0), names);
         *body = Blob(merged.into_bytes().into());
-        let place = IndexKey::new(strong.id, &Key::new(place.user_key().to_vec())?);
-        Ok((!patch.edits.is_empty()).then_some(StrongFields { place, patch }))
+        let key = IndexKey::new(strong.id, &Key::new(key.user_key().to_vec())?);
+        Ok((!patch.edits.is_empty()).then_some(StrongFields { key, patch }))
     }
 
     /// Strong fields that the row does not have stay. `effect` is that of the merged fields.
@@ -289,8 +288,8 @@ impl Keys {
         existing: ExistingRow,
         effect: Effect,
     ) -> Result<Effect, NodeError> {
-        let Some(StrongFields { place, patch }) = fields else { return Ok(effect) };
-        let there = self.read_place(&place, None).await?;
+        let Some(StrongFields { key, patch }) = fields else { return Ok(effect) };
+        let there = self.read_key(&key, None).await?;
         let old = there.as_ref().and_then(|there| Some(&*there.siblings.first()?.live(0)?.1.0));
         if old.is_some()
             && (existing == ExistingRow::Keep || map::patch_plain(old, &patch)?.as_deref().map(str::as_bytes) == old)
@@ -299,14 +298,14 @@ impl Keys {
         }
         let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
         let effect = if effect == Effect::Unchanged { Effect::Changed } else { effect };
-        self.write_row(&WriteRequest::new(place, update, None), Need::Known(effect)).await
+        self.write_row(&WriteRequest::new(key, update, None), Need::Known(effect)).await
     }
 
     async fn write_row(&self, wanted: &WriteRequest, need: Need) -> Result<Effect, NodeError> {
         let effect = match need {
             Need::Known(effect) => effect,
             Need::AskOwners(existing) => {
-                let there = self.read_place(&wanted.place, None).await?;
+                let there = self.read_key(&wanted.key, None).await?;
                 let comparison = Comparison::of(there.as_deref(), &wanted.update.action, existing);
                 if !comparison.must_write {
                     return Ok(Effect::Unchanged);
@@ -318,7 +317,7 @@ impl Keys {
         let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
         let update = Update { op_until_ms: Some(until_ms), ..wanted.update.clone() };
         loop {
-            match self.write(&self.view(), WriteRequest::new(wanted.place.clone(), update.clone(), None)).await {
+            match self.write(&self.view(), WriteRequest::new(wanted.key.clone(), update.clone(), None)).await {
                 Err(error) if is_transient(&error) && now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
                 written => return written.map(|_done| effect),

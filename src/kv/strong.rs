@@ -94,8 +94,8 @@ pub struct Written {
 }
 
 /// Who must answer for a key, and in which epoch; none if its bucket is gone.
-fn rules_of(view: &View, place: &IndexKey) -> Option<(Rules, u64)> {
-    let (numbers, assignment) = (view.bucket(place.bucket())?.numbers, view.assignment(place.partition()));
+fn rules_of(view: &View, key: &IndexKey) -> Option<(Rules, u64)> {
+    let (numbers, assignment) = (view.bucket(key.bucket())?.numbers, view.assignment(key.partition()));
     let rules =
         Rules { writes: assignment.writes(numbers).map(rule).collect(), reads: rule(assignment.reads(numbers)) };
     Some((rules, assignment.epoch))
@@ -123,31 +123,31 @@ impl Strong {
         }
     }
 
-    pub async fn read(self: &Arc<Self>, place: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+    pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let began_ms = now_ms();
-        let mut verdict = self.fast_read(place).await?;
-        if verdict == Verdict::Doubt && !self.is_contended(place) {
+        let mut verdict = self.fast_read(key).await?;
+        if verdict == Verdict::Doubt && !self.is_contended(key) {
             sleep(DOUBT_PAUSE).await;
-            verdict = self.fast_read(place).await?;
+            verdict = self.fast_read(key).await?;
         }
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| object.siblings.get(2).cloned()));
         }
-        match Box::pin(self.decide(place, Operation::Read, began_ms)).await? {
+        match Box::pin(self.decide(key, Operation::Read, began_ms)).await? {
             (Outcome::Found(value), _) => Ok(value),
             (Outcome::Written { .. } | Outcome::Refused(..), _) => Err(NodeError::Unknown),
         }
     }
 
-    pub async fn write(self: &Arc<Self>, place: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
+    pub async fn write(self: &Arc<Self>, key: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
         let began_ms = now_ms();
         let _room = match &operation {
             Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
-                Some(Box::pin(self.room(place, body.0.len(), began_ms)).await?)
+                Some(Box::pin(self.room(key, body.0.len(), began_ms)).await?)
             }
             Operation::Write { .. } | Operation::Read => None,
         };
-        match self.decide(place, operation, began_ms).await? {
+        match self.decide(key, operation, began_ms).await? {
             (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
             (Outcome::Found(_), _) => Err(NodeError::Unknown),
@@ -155,7 +155,7 @@ impl Strong {
     }
 
     /// Waits in line with other large values. It leaves a third of the request's time for the proposal.
-    async fn room(&self, place: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
+    async fn room(&self, key: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
         let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
         loop {
             if let Ok(permit) = timeout(Duration::from_millis(CHECK_EVERY_MS), &mut turn).await {
@@ -163,19 +163,19 @@ impl Strong {
             }
             match now_ms() - began_ms {
                 waited_ms if waited_ms >= SLOW_MAJORITY_MS / 3 * 2 => return Err(NodeError::Busy),
-                NO_MAJORITY_MS.. if !self.reaches_majority(place, &[]) => return Err(self.why_failed(place)),
+                NO_MAJORITY_MS.. if !self.reaches_majority(key, &[]) => return Err(self.why_failed(key)),
                 _ => {}
             }
         }
     }
 
     /// Reads in one round.
-    async fn fast_read(&self, place: &IndexKey) -> Result<Verdict, NodeError> {
-        let (rules, epoch) = rules_of(&self.control.view(), place).ok_or_else(|| bucket_gone(place))?;
+    async fn fast_read(&self, key: &IndexKey) -> Result<Verdict, NodeError> {
+        let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
         let (me, owners) = (self.cluster.who.node, rules.owners());
         let (mut core, mut known) = (FastRead::new(rules, now_ms()), None);
         if owners.contains(&me) {
-            let verdict = match self.acceptor.look_here(place, epoch) {
+            let verdict = match self.acceptor.look_here(key, epoch) {
                 Ok(own) => {
                     known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
                     core.holds(me, own, now_ms())
@@ -188,7 +188,7 @@ impl Strong {
             }
         }
         let step = Step::Look { known: known.as_deref().and_then(|own| cell::settled(Some(own))) };
-        let question = Question { place: WireKey::from(place), epoch, floor: 0, step };
+        let question = Question { key: WireKey::from(key), epoch, floor: 0, step };
         let (to, (back, mut replies)) =
             (owners.into_iter().filter(|owner| *owner != me).collect(), mpsc::channel(2 * usize::from(REPLICAS_MAX)));
         self.batcher.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
@@ -210,35 +210,35 @@ impl Strong {
     /// Has an operation go through a proposal, here or at the key's first owner.
     async fn decide(
         self: &Arc<Self>,
-        place: &IndexKey,
+        key: &IndexKey,
         operation: Operation,
         began_ms: u64,
     ) -> Result<(Outcome, Vec<NodeId>), NodeError> {
-        let mut ending = self.enqueue(place, operation.into(), began_ms, false).await;
+        let mut ending = self.enqueue(key, operation.into(), began_ms, false).await;
         if let Some(Ending::HandOver(to, request)) = ending {
-            ending = match Box::pin(self.hand_over(to, place, &request)).await {
+            ending = match Box::pin(self.hand_over(to, key, &request)).await {
                 Ok(decided) => Some(Ending::Decided(decided)),
                 Err(NotAnswered::Silent) if request.operation != Operation::Read => None,
-                Err(_) => self.enqueue(place, *request, began_ms, true).await,
+                Err(_) => self.enqueue(key, *request, began_ms, true).await,
             };
         }
         let error = match ending {
             Some(Ending::Decided(Decided { end: End::Done(outcome), accepted_by, .. })) => {
                 return Ok((outcome, accepted_by));
             }
-            Some(Ending::Decided(Decided { end: End::Failed, .. })) => self.why_failed(place),
-            _ if self.control.view().bucket(place.bucket()).is_none() => bucket_gone(place),
+            Some(Ending::Decided(Decided { end: End::Failed, .. })) => self.why_failed(key),
+            _ if self.control.view().bucket(key.bucket()).is_none() => bucket_gone(key),
             Some(_) | None => NodeError::OutcomeUnknown { acked_by: Vec::new() },
         };
         count(&self.counts.failures);
         Err(error)
     }
 
-    fn why_failed(&self, place: &IndexKey) -> NodeError {
-        let Some((rules, _)) = rules_of(&self.control.view(), place) else { return bucket_gone(place) };
+    fn why_failed(&self, key: &IndexKey) -> NodeError {
+        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return bucket_gone(key) };
         let (need, reached) =
             (rules.reads.need, rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count());
-        match self.store.read(place) {
+        match self.store.read(key) {
             Err(damaged) if rules.reads.owners == [self.cluster.who.node] => damaged.into(),
             // Owners within reach may have refused, so it is not known which of them are to blame.
             Ok(_) | Err(_) => NodeError::TooFewOwners { answered: reached.min(need.saturating_sub(1)), need },
@@ -246,46 +246,40 @@ impl Strong {
     }
 
     /// None if the queue has ended without an answer.
-    async fn enqueue(
-        self: &Arc<Self>,
-        place: &IndexKey,
-        request: Request,
-        began_ms: u64,
-        stays: bool,
-    ) -> Option<Ending> {
+    async fn enqueue(self: &Arc<Self>, key: &IndexKey, request: Request, began_ms: u64, stays: bool) -> Option<Ending> {
         let (tell, told) = oneshot::channel();
         let ticket = Ticket { tell, began_ms, writes: request.operation != Operation::Read };
-        queue::push(self, place, Push { ticket, request, stays });
+        queue::push(self, key, Push { ticket, request, stays });
         told.await.ok()
     }
 
-    async fn hand_over(&self, to: NodeId, place: &IndexKey, request: &Request) -> Result<Decided, NotAnswered> {
+    async fn hand_over(&self, to: NodeId, key: &IndexKey, request: &Request) -> Result<Decided, NotAnswered> {
         count(&self.counts.hand_overs);
-        let request = message::Request::HandOver { place: WireKey::from(place), request: Box::new(request.clone()) };
-        let body = self.cluster.question_at(&self.control.view(), place.partition(), 0, CHECK_EVERY_MS, request);
+        let request = message::Request::HandOver { key: WireKey::from(key), request: Box::new(request.clone()) };
+        let body = self.cluster.question_at(&self.control.view(), key.partition(), 0, CHECK_EVERY_MS, request);
         let mut answer = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
             match timeout(Duration::from_millis(CHECK_EVERY_MS), &mut answer).await {
                 Ok(frame) => break frame?,
                 // A further proposal of this node would hide whether an earlier try of the request took effect.
-                Err(_) if self.reaches(to) => self.note_rival(place),
+                Err(_) if self.reaches(to) => self.note_rival(key),
                 Err(_) => return Err(NotAnswered::Silent),
             }
         };
         let Response::Decided(decided) = frame.response else { return Err(NotAnswered::NotSent) };
         if decided.was_crowded {
-            self.note_rival(place);
+            self.note_rival(key);
         }
         Ok(*decided)
     }
 
     /// Proposes a request of another node.
-    pub async fn take_over(self: &Arc<Self>, place: &WireKey, request: Request) -> Response {
+    pub async fn take_over(self: &Arc<Self>, key: &WireKey, request: Request) -> Response {
         // After a pause of this process the sender has given up, and its client may have written again.
-        let Some(place) = place.get().filter(|_| !pulse::just_stood_still()) else {
+        let Some(key) = key.get().filter(|_| !pulse::just_stood_still()) else {
             return Response::Refused(Why::NotYet);
         };
-        let decided = match self.enqueue(&place, request, now_ms(), true).await {
+        let decided = match self.enqueue(&key, request, now_ms(), true).await {
             Some(Ending::Decided(decided)) => decided,
             Some(Ending::HandOver(..)) | None => {
                 Decided { end: End::Unknown, accepted_by: Vec::new(), was_crowded: false }
@@ -309,8 +303,8 @@ impl Strong {
             || self.cluster.wire().and_then(|wire| wire.heard_ago(node)).is_some_and(|ago| ago < HEARD_WITHIN)
     }
 
-    fn reaches_majority(&self, place: &IndexKey, without: &[NodeId]) -> bool {
-        rules_of(&self.control.view(), place).is_some_and(|(rules, _)| {
+    fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
+        rules_of(&self.control.view(), key).is_some_and(|(rules, _)| {
             let mut owners = rules.owners();
             owners.retain(|owner| self.reaches(*owner) && !without.contains(owner));
             rules.can_read(&owners)
@@ -318,25 +312,25 @@ impl Strong {
     }
 
     /// Another node that proposes for a contended key; none if this one does.
-    fn first_owner(&self, place: &IndexKey) -> Option<NodeId> {
+    fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let ((rules, _), peer_status, me) =
-            (rules_of(&self.control.view(), place)?, self.cluster.peer_status(), self.cluster.who.node);
+            (rules_of(&self.control.view(), key)?, self.cluster.peer_status(), self.cluster.who.node);
         let is_up = |node| peer_status.get(&node).is_some_and(|peer| peer.status == Status::Up);
         let is_live =
             |node: &NodeId| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node));
         rules.reads.owners.into_iter().find(is_live).filter(|first| *first != me)
     }
 
-    fn is_contended(&self, place: &IndexKey) -> bool {
-        self.contended.lock().get(place).is_some_and(|until_ms| *until_ms > now_ms())
+    fn is_contended(&self, key: &IndexKey) -> bool {
+        self.contended.lock().get(key).is_some_and(|until_ms| *until_ms > now_ms())
     }
 
-    fn note_rival(&self, place: &IndexKey) {
+    fn note_rival(&self, key: &IndexKey) {
         let (mut contended, now_ms) = (self.contended.lock(), time::steady_ms().0);
         if contended.len() == contended.capacity() {
             contended.retain(|_, until_ms| *until_ms > now_ms);
         }
-        contended.insert(place.clone(), now_ms + CONTENDED_MS);
+        contended.insert(key.clone(), now_ms + CONTENDED_MS);
     }
 }
 

@@ -107,19 +107,19 @@ impl Node {
             return Response::Refused(Why::Stale);
         }
         match question.request {
-            Request::Merge { place, object, round } => {
-                let merges = vec![Merge { place, object, epoch: question.epoch, floor: question.floor }];
+            Request::Merge { key, object, round } => {
+                let merges = vec![Merge { key, object, epoch: question.epoch, floor: question.floor }];
                 let merged = self.replica.merge(&view, merges, question.steady_ms).await.pop();
                 merged.unwrap_or(Merged::Refused).response(round)
             }
             Request::Index(request) => Box::pin(self.indexes.answer(question.epoch, *request)).await,
             Request::Merges(merges) => Response::Merged(self.replica.merge(&view, merges, question.steady_ms).await),
-            Request::Digest { place } => match self.replica.held(&place) {
+            Request::Digest { key } => match self.replica.held(&key) {
                 Ok((_, object)) => Response::Digest(object.map(|object| object.context.clone())),
                 Err(why) => Response::Refused(why),
             },
-            Request::Object { place } => match self.replica.held(&place) {
-                Ok((place, object)) => Response::Object(object.map(|object| Sealed::of(&place, &object))),
+            Request::Object { key } => match self.replica.held(&key) {
+                Ok((key, object)) => Response::Object(object.map(|object| Sealed::of(&key, &object))),
                 Err(why) => Response::Refused(why),
             },
             Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until_ms),
@@ -129,18 +129,18 @@ impl Node {
             Request::PageOfDigests { partition, after } => {
                 Box::pin(self.handoff.page(&view, from, partition, after, false)).await
             }
-            Request::These { partition, places } => self.handoff.these(&view, partition, &places),
-            Request::Where { place } => self.replica.show(&view, &place),
+            Request::These { partition, keys } => self.handoff.these(&view, partition, &keys),
+            Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
             Request::Roots { partitions } => self.repair.tell_roots(&view, from, &partitions),
             Request::Leaves { partition } => Box::pin(self.repair.tell_leaves(&view, from, partition)).await,
             Request::PageOfLeaves { partition, leaves, after } => {
                 Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
             }
-            Request::DigestsOf { partition, places } => self.repair.tell_digests_of(&view, partition, places),
+            Request::DigestsOf { partition, keys } => self.repair.tell_digests_of(&view, partition, keys),
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
-            Request::HandOver { place, request } => Box::pin(self.keys.strong().take_over(&place, *request)).await,
+            Request::HandOver { key, request } => Box::pin(self.keys.strong().take_over(&key, *request)).await,
             Request::Remember
             | Request::Diagnosis(_)
             | Request::Task(_)

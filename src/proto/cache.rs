@@ -60,8 +60,8 @@ impl State {
     /// The ETags alone would not do: they are the same again after a value has come and gone.
     pub fn of<'s>(sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>, now_ms: u64) -> Self {
         let mut sum = Running::default();
-        for (place, object) in sources {
-            sum.add(&checksum::sha256(&[place.as_bytes()]));
+        for (key, object) in sources {
+            sum.add(&checksum::sha256(&[key.as_bytes()]));
             let version =
                 object.map(|object| (object.fingerprint().to_le_bytes(), object.etag(now_ms))).unwrap_or_default();
             sum.add(&checksum::sha256(&[&version.0, version.1.as_bytes()]));

@@ -46,8 +46,8 @@ const VOUCHED: &[u8] = b"vouched";
 pub struct WireKey(Blob);
 
 impl From<&IndexKey> for WireKey {
-    fn from(place: &IndexKey) -> Self {
-        Self(Blob(bytes::Bytes::copy_from_slice(place.as_bytes())))
+    fn from(key: &IndexKey) -> Self {
+        Self(Blob(bytes::Bytes::copy_from_slice(key.as_bytes())))
     }
 }
 
@@ -70,16 +70,16 @@ pub struct Sealed(Blob);
 impl Sealed {
     /// Seals an object for its place.
     #[must_use]
-    pub fn of(place: &IndexKey, object: &Object) -> Self {
-        Self(Blob(object.encode(place).into()))
+    pub fn of(key: &IndexKey, object: &Object) -> Self {
+        Self(Blob(object.encode(key).into()))
     }
 
     /// Opens it.
     ///
     /// # Errors
     /// It is not what was sealed for this place.
-    pub fn open(&self, place: &IndexKey) -> Result<Object, DecodeError> {
-        Object::decode(place, &self.0.0)
+    pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
+        Object::decode(key, &self.0.0)
     }
 
     /// Its bytes.
@@ -100,7 +100,7 @@ impl Sealed {
 pub struct Forwarded {
     /// Names it for the node that forwards it: comes back with [`Notice::Ended`].
     pub job: u64,
-    pub place: WireKey,
+    pub key: WireKey,
     pub action: Action,
     /// Which earlier values it replaces.
     pub basis: Basis,
@@ -116,7 +116,7 @@ pub struct Forwarded {
 /// One object of [`Request::Merges`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
-    pub place: WireKey,
+    pub key: WireKey,
     pub object: Sealed,
     /// See [`RequestFrame::epoch`].
     pub epoch: u64,
@@ -128,7 +128,7 @@ impl Merge {
     /// Its bytes on the wire, or a few more.
     #[must_use]
     pub fn bytes_about(&self) -> usize {
-        self.place.0.0.len() + self.object.len() + 32
+        self.key.0.0.len() + self.object.len() + 32
     }
 }
 
@@ -162,17 +162,17 @@ impl Merged {
 pub enum Request {
     /// Merge this into what you hold.
     Merge {
-        place: WireKey,
+        key: WireKey,
         object: Sealed,
         /// Comes back with the answer.
         round: u32,
     },
     /// What do you hold, in short?
     Digest {
-        place: WireKey,
+        key: WireKey,
     },
     Object {
-        place: WireKey,
+        key: WireKey,
     },
     /// Do this in my place; the result comes as a [`Notice`].
     Forward(Box<Forwarded>),
@@ -190,11 +190,11 @@ pub enum Request {
     },
     These {
         partition: PartitionId,
-        places: Vec<WireKey>,
+        keys: Vec<WireKey>,
     },
     /// What do you hold, for people to see?
     Where {
-        place: WireKey,
+        key: WireKey,
     },
     /// Rows of many partitions, in key order. The question's epoch is the version of the sender's whole layout: whatever partition
     /// changed since has a later one.
@@ -217,7 +217,7 @@ pub enum Request {
     /// The fingerprints of what is newest at these places.
     DigestsOf {
         partition: PartitionId,
-        places: Vec<WireKey>,
+        keys: Vec<WireKey>,
     },
     /// What do you remember of me? Answered also by a node that answers nothing else yet.
     Remember,
@@ -260,7 +260,7 @@ pub enum Request {
     Votes(Vec<Question>),
     /// Propose this in my place. The answer is [`Response::Decided`].
     HandOver {
-        place: WireKey,
+        key: WireKey,
         request: Box<operation::Request>,
     },
     /// Its epoch is that of [`Request::Rows`]. Needs format level 1.
@@ -513,11 +513,10 @@ impl RequestFrame {
     #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {
-            Request::Merge { place, .. }
-            | Request::Digest { place }
-            | Request::Object { place }
-            | Request::Where { place } => place.get().map(|place| place.partition()),
-            Request::Forward(forwarded) => forwarded.place.get().map(|place| place.partition()),
+            Request::Merge { key, .. } | Request::Digest { key } | Request::Object { key } | Request::Where { key } => {
+                key.get().map(|key| key.partition())
+            }
+            Request::Forward(forwarded) => forwarded.key.get().map(|key| key.partition()),
             Request::PageOfObjects { partition, .. }
             | Request::PageOfDigests { partition, .. }
             | Request::These { partition, .. }
@@ -552,16 +551,16 @@ mod tests {
 
     #[test]
     fn a_word_is_read_as_it_was_said_and_no_other_is() {
-        let place = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
+        let key = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
         let object = Object::default();
-        let request = Request::Merge { place: WireKey::from(&place), object: Sealed::of(&place, &object), round: 3 };
+        let request = Request::Merge { key: WireKey::from(&key), object: Sealed::of(&key, &object), round: 3 };
         let question = RequestFrame { epoch: 1, view: 2, steady_ms: 3, left_ms: 4, floor: 5, stamp: 6, request };
         let bytes = question.encode();
         assert_eq!(RequestFrame::decode(&bytes), Ok(question.clone()));
-        assert_eq!(question.partition(), Some(place.partition()));
+        assert_eq!(question.partition(), Some(key.partition()));
         assert!(ResponseFrame::decode(&bytes).is_err(), "a question is no answer");
         let Request::Merge { object: sealed, .. } = &question.request else { unreachable!() };
-        assert_eq!(sealed.open(&place), Ok(object));
+        assert_eq!(sealed.open(&key), Ok(object));
         let other = IndexKey::new(BucketId(8), &Key::new(b"k".to_vec()).unwrap());
         assert!(sealed.open(&other).is_err(), "sealed for its place");
         let answer = ResponseFrame {
@@ -574,8 +573,8 @@ mod tests {
             response: Response::Received,
         };
         assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
-        let asked = RequestFrame { request: Request::Where { place: WireKey::from(&place) }, ..question };
-        assert_eq!(asked.partition(), Some(place.partition()));
+        let asked = RequestFrame { request: Request::Where { key: WireKey::from(&key) }, ..question };
+        assert_eq!(asked.partition(), Some(key.partition()));
         assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
         let told = Response::Where(Holding::Object { digest: 1, size: 2, values: 3 });
         let answer = ResponseFrame {

@@ -246,10 +246,10 @@ impl Cluster {
     }
 
     /// The owners of a place that are up, in the same order on all nodes.
-    pub fn live_owners(&self, place: &IndexKey) -> Vec<NodeId> {
+    pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let view = self.control.view();
         let owners =
-            view.bucket(place.bucket()).map(|known| view.assignment(place.partition()).write_owners(known.numbers));
+            view.bucket(key.bucket()).map(|known| view.assignment(key.partition()).write_owners(known.numbers));
         owners.into_iter().flatten().filter(|node| self.is_up(*node)).collect()
     }
 
@@ -304,9 +304,9 @@ impl Cluster {
     }
 
     /// An owner missed a key; it is told when it is back.
-    pub fn missed(&self, node: NodeId, place: &IndexKey) {
+    pub fn missed(&self, node: NodeId, key: &IndexKey) {
         // Whether the disk has to know, the keeper of the ring sees.
-        let _marked_soon = self.hints.miss(node, place);
+        let _marked_soon = self.hints.miss(node, key);
     }
 
     /// Another node says how far its journals are durable.

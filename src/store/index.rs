@@ -44,7 +44,7 @@ pub enum IndexError {
 /// One change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change<'a> {
-    pub place: &'a [u8],
+    pub key: &'a [u8],
     /// The sealed object; `None` removes what is there.
     pub object: Option<&'a [u8]>,
 }
@@ -58,7 +58,7 @@ pub trait Index: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`IndexError`]; so for every method here.
-    fn get(&self, place: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError>;
     /// Makes changes, in order. Visible at once, durable some time later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
     /// Visits places in `from..to` in order until told to stop.

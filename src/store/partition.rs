@@ -297,43 +297,42 @@ impl<D: Disk, I: Index> Store<D, I> {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::Index`].
-    pub fn read(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.read_up_to(place, self.journal.durable())
+    pub fn read(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        self.read_up_to(key, self.journal.durable())
     }
 
-    fn read_up_to(&self, place: &IndexKey, limit: Sequence) -> Result<Option<Arc<Object>>, StoreError> {
-        let partition = self.shared.lock(place.partition());
-        if let Some(found) = newest(&partition, place, limit) {
+    fn read_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<Arc<Object>>, StoreError> {
+        let partition = self.shared.lock(key.partition());
+        if let Some(found) = newest(&partition, key, limit) {
             return Ok(found);
         }
         let applied = partition.applied;
         drop(partition);
-        let found = self.read_index(place)?;
+        let found = self.read_index(key)?;
         if let Some(object) = &found {
-            let mut partition = self.shared.lock(place.partition());
+            let mut partition = self.shared.lock(key.partition());
             // Else this may be of before.
             if partition.applied == applied {
-                partition.recent.put(place, Some(Arc::clone(object)));
+                partition.recent.put(key, Some(Arc::clone(object)));
             }
         }
         Ok(found)
     }
 
-    fn read_index(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.look_up(place).inspect_err(|error| self.shared.damage.note(place.partition(), error))
+    fn read_index(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        self.look_up(key).inspect_err(|error| self.shared.damage.note(key.partition(), error))
     }
 
-    fn look_up(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        let Some(bytes) = self.shared.index.get(place.as_bytes())? else {
+    fn look_up(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        let Some(bytes) = self.shared.index.get(key.as_bytes())? else {
             // Where the index has lost a range, absence is not known.
-            if self.shared.unreadable.contains(place.as_bytes()) {
+            if self.shared.unreadable.contains(key.as_bytes()) {
                 let detail = "the part of the index it would be in is lost".to_owned();
                 return Err(StoreError::Corrupt { detail });
             }
             return Ok(None);
         };
-        let object =
-            Object::decode(place, &bytes).map_err(|error| StoreError::Corrupt { detail: error.to_string() })?;
+        let object = Object::decode(key, &bytes).map_err(|error| StoreError::Corrupt { detail: error.to_string() })?;
         Ok(Some(Arc::new(object)))
     }
 
@@ -344,10 +343,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// [`StoreError`]; nothing was stored.
     pub fn update<T>(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        self.change(Origin::Here, place, decide)
+        self.change(Origin::Here, key, decide)
     }
 
     /// The same for what a proposer asks, whose proposal began at this floor.
@@ -356,25 +355,25 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// [`StoreError`]; nothing was stored.
     pub fn vote<T>(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         floor: u64,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
-        self.change(Origin::Elsewhere(floor), place, decide)
+        self.change(Origin::Elsewhere(floor), key, decide)
     }
 
     fn change<T>(
         &self,
         origin: Origin,
-        place: &IndexKey,
+        key: &IndexKey,
         decide: impl FnOnce(Option<&Object>, Next) -> Decision<T>,
     ) -> Result<(Option<Pending>, T), StoreError> {
         // Nor is confirmed what is here already: it would be counted as a copy.
         self.check_open()?;
-        let mut partition = self.shared.lock(place.partition());
-        let old = match newest(&partition, place, Sequence::MAX) {
+        let mut partition = self.shared.lock(key.partition());
+        let old = match newest(&partition, key, Sequence::MAX) {
             Some(found) => found,
-            None => self.read_index(place)?,
+            None => self.read_index(key)?,
         };
         if let Origin::Elsewhere(floor) = origin
             && partition.floor.refuses(floor, old.is_some())
@@ -384,7 +383,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         let next = Next { counter: partition.minted + 1, above: partition.purged };
         let (entry, object, answer) = match decide(old.as_deref(), next) {
             Decision::Leave(answer) => return Ok((None, answer)),
-            Decision::Confirm(answer) => return Ok((self.confirm(&partition, place)?, answer)),
+            Decision::Confirm(answer) => return Ok((self.confirm(&partition, key)?, answer)),
             // Looked at under the partition's lock: it is set before what was refused is forgotten.
             Decision::Store(..) | Decision::Log(..) if origin == Origin::Here && self.is_burnt() => {
                 return Err(StoreError::NoSpace);
@@ -399,7 +398,7 @@ impl<D: Disk, I: Index> Store<D, I> {
                 (None, None, answer)
             }
         };
-        Ok((Some(self.submit(&mut partition, origin, entry, place, object)?), answer))
+        Ok((Some(self.submit(&mut partition, origin, entry, key, object)?), answer))
     }
 
     fn check_open(&self) -> Result<(), StoreError> {
@@ -415,22 +414,21 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition: &mut Partition,
         origin: Origin,
         entry: Option<(IndexKey, Arc<Object>)>,
-        place: &IndexKey,
+        key: &IndexKey,
         object: Option<Arc<Object>>,
     ) -> Result<Pending, StoreError> {
-        let record =
-            object.as_ref().map_or_else(|| record::encode_removal(place), |object| record::encode(place, object));
+        let record = object.as_ref().map_or_else(|| record::encode_removal(key), |object| record::encode(key, object));
         let mut bytes = record.len();
         if bytes > origin.record_bytes_max() {
             return Err(StoreError::TooLarge { len: bytes });
         }
         let (ack, acked) = oneshot::channel();
         let mut pending = Pending::of(acked);
-        let sequence = if let Some((place, entry)) = entry {
-            let (first, (first_ack, first_acked)) = (record::encode(&place, &entry), oneshot::channel());
+        let sequence = if let Some((key, entry)) = entry {
+            let (first, (first_ack, first_acked)) = (record::encode(&key, &entry), oneshot::channel());
             (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
             let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
-            partition.overlay.entry(place).or_default().push(Entry { sequence: last - 1, object: Some(entry) });
+            partition.overlay.entry(key).or_default().push(Entry { sequence: last - 1, object: Some(entry) });
             last
         } else {
             self.journal.submit(record, ack)?
@@ -438,7 +436,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         partition.minted += 1;
         partition.changed = sequence;
         self.shared.overlay_bytes.fetch_add(bytes, Ordering::Relaxed);
-        partition.overlay.entry(place.clone()).or_default().push(Entry { sequence, object });
+        partition.overlay.entry(key.clone()).or_default().push(Entry { sequence, object });
         Ok(pending)
     }
 
@@ -446,8 +444,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     ///
     /// # Errors
     /// [`StoreError`]; nothing was removed.
-    pub fn remove_entry(&self, place: &IndexKey) -> Result<Pending, StoreError> {
-        self.submit(&mut self.shared.lock(place.partition()), Origin::Here, None, place, None)
+    pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
+        self.submit(&mut self.shared.lock(key.partition()), Origin::Here, None, key, None)
     }
 
     /// The last change of a partition in this life: what a scan finds that began behind it is of now, until it rises.
@@ -460,17 +458,17 @@ impl<D: Disk, I: Index> Store<D, I> {
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::Index`].
-    pub fn newest(&self, place: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        self.read_up_to(place, Sequence::MAX)
+    pub fn newest(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
+        self.read_up_to(key, Sequence::MAX)
     }
 
     /// Whether a place holds this, as its fingerprint: durable, and nothing newer on its way.
     #[must_use]
-    pub fn holds(&self, place: &IndexKey, fingerprint: u64) -> bool {
+    pub fn holds(&self, key: &IndexKey, fingerprint: u64) -> bool {
         let is = |found: Result<Option<Arc<Object>>, StoreError>| {
             found.ok().flatten().is_some_and(|object| object.fingerprint() == fingerprint)
         };
-        is(self.newest(place)) && is(self.read(place))
+        is(self.newest(key)) && is(self.read(key))
     }
 
     /// The partition's floor.
@@ -508,20 +506,20 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// [`StoreError`]; nothing was stored.
     pub fn merge(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         object: &Object,
         kind: Kind,
         floor: u64,
     ) -> Result<Option<Pending>, StoreError> {
         // Each copy of such an entry is the same, so it saves the search of the index.
-        if is_numbered_entry(place, object) {
+        if is_numbered_entry(key, object) {
             self.check_open()?;
-            let partition = &mut self.shared.lock(place.partition());
+            let partition = &mut self.shared.lock(key.partition());
             return self
-                .submit(partition, Origin::Elsewhere(floor), None, place, Some(Arc::new(object.clone())))
+                .submit(partition, Origin::Elsewhere(floor), None, key, Some(Arc::new(object.clone())))
                 .map(Some);
         }
-        let merged = self.change(Origin::Elsewhere(floor), place, |held, _| match held {
+        let merged = self.change(Origin::Elsewhere(floor), key, |held, _| match held {
             None => Decision::Store(Arc::new(object.clone()), ()),
             Some(held) => match merge::merge(held, object, kind) {
                 merged if merged == *held => Decision::Confirm(()),
@@ -532,8 +530,8 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Something to wait for, if the newest version of a place is not durable yet.
-    fn confirm(&self, partition: &Partition, place: &IndexKey) -> Result<Option<Pending>, StoreError> {
-        let newest = partition.overlay.get(place).and_then(|entries| entries.last());
+    fn confirm(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Pending>, StoreError> {
+        let newest = partition.overlay.get(key).and_then(|entries| entries.last());
         if newest.is_none_or(|entry| entry.sequence <= self.journal.durable()) {
             return Ok(None);
         }
@@ -579,16 +577,16 @@ impl<D: Disk, I: Index> Store<D, I> {
 }
 
 /// The newest version in memory that is not above `limit`; a place that is given up holds nothing.
-fn newest(partition: &Partition, place: &IndexKey, limit: Sequence) -> Option<Option<Arc<Object>>> {
-    let entries = partition.overlay.get(place).map_or(&[][..], SmallVec::as_slice);
+fn newest(partition: &Partition, key: &IndexKey, limit: Sequence) -> Option<Option<Arc<Object>>> {
+    let entries = partition.overlay.get(key).map_or(&[][..], SmallVec::as_slice);
     let found = entries.iter().rev().find(|entry| entry.sequence <= limit).map(|entry| entry.object.clone());
-    found.or_else(|| partition.recent.get(place).map(Some))
+    found.or_else(|| partition.recent.get(key).map(Some))
 }
 
 /// Whether this is a log entry that was made together with its value. Its dot is its number.
-fn is_numbered_entry(place: &IndexKey, object: &Object) -> bool {
-    entry::is_log(place.bucket())
-        && matches!((Slot::of(place.bucket(), place.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
+fn is_numbered_entry(key: &IndexKey, object: &Object) -> bool {
+    entry::is_log(key.bucket())
+        && matches!((Slot::of(key.bucket(), key.user_key()), &object.siblings[..]), (Some(Slot::Entry(id)), [only]) if only.dot == id.number)
 }
 
 fn empty_partitions() -> Vec<Mutex<Partition>> {

@@ -155,10 +155,10 @@ impl Evil {
         Self { peers, heard }
     }
 
-    async fn ask(&self, to: u64, epoch: u64, place: &IndexKey, job: u64) -> Result<Response, CallError> {
+    async fn ask(&self, to: u64, epoch: u64, key: &IndexKey, job: u64) -> Result<Response, CallError> {
         let forwarded = Forwarded {
             job,
-            place: WireKey::from(place),
+            key: WireKey::from(key),
             action: Action::Put { content_type: String::new(), body: Blob("evil".into()), ttl_ms: None },
             basis: Basis::Current,
             condition: Condition::None,
@@ -241,8 +241,8 @@ async fn is_put_out(evil: &Evil, nodes: &[Node], late: &IndexKey) {
     assert_eq!(call(&nodes[0].owner(), "GET", "/v1/kv/b/late", &[], "").await.status, 404);
 }
 
-fn epoch(ring: &Value, place: &IndexKey) -> u64 {
-    ring["partitions"][usize::from(place.partition().0)]["epoch"].as_u64().unwrap()
+fn epoch(ring: &Value, key: &IndexKey) -> u64 {
+    ring["partitions"][usize::from(key.partition().0)]["epoch"].as_u64().unwrap()
 }
 
 /// Bad inputs 32 and 34.
@@ -259,9 +259,9 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
 
     // Nothing is stored for who speaks of an older layout, and all is for who speaks of this one.
     let bucket = BucketId(1);
-    let place = |key: &str| IndexKey::new(bucket, &Key::new(key.as_bytes().to_vec()).unwrap());
+    let index_key = |key: &str| IndexKey::new(bucket, &Key::new(key.as_bytes().to_vec()).unwrap());
     let ring = get(&nodes[0], "/v1/ring").await;
-    let (old, fresh) = (place("old"), place("fresh"));
+    let (old, fresh) = (index_key("old"), index_key("fresh"));
     let told = eventually("the node is called", async || evil.ask(1, epoch(&ring, &old) - 1, &old, 1).await.ok()).await;
     assert_eq!(told, Response::Refused(Why::Stale));
     assert_eq!(evil.ask(1, 0, &old, 2).await, Ok(Response::Refused(Why::Stale)));
@@ -278,7 +278,7 @@ async fn gossip_that_is_no_gossip_and_requests_of_old_layouts_change_nothing() {
     }
 
     speaks_ill(&evil, &nodes).await;
-    is_put_out(&evil, &nodes, &place("late")).await;
+    is_put_out(&evil, &nodes, &index_key("late")).await;
     evil.peers.close().await;
 }
 

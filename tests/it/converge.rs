@@ -144,20 +144,20 @@ async fn quiet(cluster: &Cluster, size: &Size) {
 /// Takes all rows of these partitions out of a stopped node's index; how many there were.
 fn lose(cluster: &Cluster, node: usize, partitions: &[PartitionId]) -> usize {
     let index = salvage::open(&cluster.data(node).join("index")).unwrap().index;
-    let mut places = Vec::new();
+    let mut keys = Vec::new();
     for partition in partitions {
         let end = partition.0.checked_add(1).map_or(vec![255; 2000], |next| vec![next]);
         index
-            .scan(&[partition.0], &end, &mut |place, _| {
-                places.push(place.to_vec());
+            .scan(&[partition.0], &end, &mut |key, _| {
+                keys.push(key.to_vec());
                 ControlFlow::Continue(())
             })
             .unwrap();
     }
-    let changes: Vec<_> = places.iter().map(|place| Change { place, object: None }).collect();
+    let changes: Vec<_> = keys.iter().map(|key| Change { key, object: None }).collect();
     index.apply(&changes).unwrap();
     index.settle(Instant::now() + Duration::from_secs(30)).unwrap();
-    places.len()
+    keys.len()
 }
 
 /// Stops a node in order: all that it acked is in its index, and none of it is replayed.

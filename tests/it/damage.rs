@@ -389,11 +389,11 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
     let bad = key(7);
     {
         let index = FjallIndex::open(&data.join("index/db")).unwrap();
-        let place = place(&bad);
-        let mut object = index.get(place.as_bytes()).unwrap().unwrap();
+        let index_key = place(&bad);
+        let mut object = index.get(index_key.as_bytes()).unwrap().unwrap();
         let middle = object.len() / 2;
         object[middle] ^= 4;
-        index.apply(&[Change { place: place.as_bytes(), object: Some(&object) }]).unwrap();
+        index.apply(&[Change { key: index_key.as_bytes(), object: Some(&object) }]).unwrap();
         index.settle(Instant::now() + Duration::from_secs(20)).unwrap();
     }
     node = Node::start(&data).await;

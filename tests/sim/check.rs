@@ -136,8 +136,8 @@ impl Reference {
     }
 
     /// A client sends a write, or sends it again.
-    pub fn write_begins(&mut self, at: Us, place: usize, op: OpId, basis: &Context, delete: bool) {
-        let key = &mut self.keys[place];
+    pub fn write_begins(&mut self, at: Us, index_key: usize, op: OpId, basis: &Context, delete: bool) {
+        let key = &mut self.keys[index_key];
         if key.writes.contains_key(&op) {
             return;
         }
@@ -153,12 +153,12 @@ impl Reference {
             may_go: false,
         };
         key.writes.insert(op, write);
-        self.replaces(place, basis);
+        self.replaces(index_key, basis);
     }
 
     /// An owner is about to mint a write that names no read: whatever stands there may go.
-    pub fn replaces(&mut self, place: usize, seen: &Context) {
-        let key = &mut self.keys[place];
+    pub fn replaces(&mut self, index_key: usize, seen: &Context) {
+        let key = &mut self.keys[index_key];
         for other in key.writes.values_mut().filter(|other| other.dots.iter().any(|dot| seen.covers(*dot))) {
             other.may_go = true;
         }
@@ -167,8 +167,8 @@ impl Reference {
     }
 
     /// An owner mints a dot for an operation.
-    pub fn minted(&mut self, at: Us, place: usize, op: OpId, dot: Dot) -> Result<(), Violation> {
-        let key = &mut self.keys[place];
+    pub fn minted(&mut self, at: Us, index_key: usize, op: OpId, dot: Dot) -> Result<(), Violation> {
+        let key = &mut self.keys[index_key];
         if let Some(other) = key.by_dot.insert(dot, op)
             && other != op
         {
@@ -193,9 +193,9 @@ impl Reference {
     }
 
     /// A client is told `ok`: from now on the write is in every read, and what it replaced is in none.
-    pub fn write_acked(&mut self, at: Us, place: usize, op: OpId) -> Result<(), Violation> {
+    pub fn write_acked(&mut self, at: Us, index_key: usize, op: OpId) -> Result<(), Violation> {
         self.checked += 1;
-        let key = &mut self.keys[place];
+        let key = &mut self.keys[index_key];
         let Some(write) = key.writes.get_mut(&op) else { return Ok(()) };
         if write.failed {
             return Err(Violation(Promise::Failed, format!("{op:?} was answered `failed` and then `ok`")));
@@ -228,9 +228,9 @@ impl Reference {
     }
 
     /// A client is told `failed`.
-    pub fn write_failed(&mut self, place: usize, op: OpId) -> Result<(), Violation> {
+    pub fn write_failed(&mut self, index_key: usize, op: OpId) -> Result<(), Violation> {
         self.checked += 1;
-        let key = &mut self.keys[place];
+        let key = &mut self.keys[index_key];
         let Some(write) = key.writes.get_mut(&op) else { return Ok(()) };
         if !write.dots.is_empty() {
             return Err(Violation(
@@ -243,14 +243,14 @@ impl Reference {
     }
 
     /// A tombstone goes: nothing may live in it.
-    pub fn purged(&mut self, place: usize, tombstone: &Object) -> Result<(), Violation> {
+    pub fn purged(&mut self, index_key: usize, tombstone: &Object) -> Result<(), Violation> {
         let is_dead = |sibling: &Sibling| sibling.live(0).is_none();
         if !tombstone.siblings.iter().all(is_dead) {
             let text = format!("what went as a tombstone is none: {}", words::object(Some(tombstone)));
             return Err(Violation(Promise::Kept, text));
         }
-        self.records.purged(place, tombstone);
-        let key = &mut self.keys[place];
+        self.records.purged(index_key, tombstone);
+        let key = &mut self.keys[index_key];
         let covers = |op: &&OpId| {
             !key.writes[*op].delete && key.writes[*op].dots.iter().any(|dot| tombstone.context.covers(*dot))
         };
@@ -262,15 +262,21 @@ impl Reference {
     }
 
     /// A client sends a read.
-    pub fn read_begins(&self, at: Us, place: usize) -> Began {
-        let key = &self.keys[place];
+    pub fn read_begins(&self, at: Us, index_key: usize) -> Began {
+        let key = &self.keys[index_key];
         Began { at, floor: key.floor.clone(), one_of: key.one_of.len() }
     }
 
     /// A client gets what it read.
-    pub fn read_ends(&mut self, at: Us, place: usize, began: &Began, found: Option<&Object>) -> Result<(), Violation> {
+    pub fn read_ends(
+        &mut self,
+        at: Us,
+        index_key: usize,
+        began: &Began,
+        found: Option<&Object>,
+    ) -> Result<(), Violation> {
         self.checked += 1;
-        let key = &mut self.keys[place];
+        let key = &mut self.keys[index_key];
         let empty = Object::default();
         let found = found.unwrap_or(&empty);
         let knows = |dot: &Dot| found.context.covers(*dot) || key.purged.covers(*dot);
@@ -294,7 +300,7 @@ impl Reference {
         key.has_a_value(began, found)?;
         if key.kind == Kind::Map {
             key.floor.merge(&found.context);
-            return self.records.check(place, Some(found));
+            return self.records.check(index_key, Some(found));
         }
         let mut seen = BTreeSet::new();
         for sibling in &found.siblings {

@@ -28,7 +28,7 @@ pub enum Intent {
 #[derive(Debug, Clone)]
 pub struct Doing {
     /// The key's number.
-    pub place: usize,
+    pub key: usize,
     /// What.
     pub intent: Intent,
     /// Its id, the same in every try.
@@ -66,8 +66,8 @@ impl Client {
 
     /// The next wish.
     pub fn intent(&mut self, rng: &mut Rng, op: OpId, keys: Range<usize>, tombstones: bool) -> Doing {
-        let place = keys.start + rng.below(keys.len() as u64) as usize;
-        let seen = self.seen[place].clone();
+        let key = keys.start + rng.below(keys.len() as u64) as usize;
+        let seen = self.seen[key].clone();
         let (intent, basis) = match rng.below(20) {
             0..9 => (Intent::Read, None),
             9..12 => (Intent::Put, seen),
@@ -79,6 +79,6 @@ impl Client {
         };
         // A name is promised to be remembered for longer than tombstones are kept here.
         let keyed = rng.chance(300_000) && !tombstones;
-        Doing { place, intent, op, basis, began: None, tries: 0, keyed, perhaps_done: false }
+        Doing { key, intent, op, basis, began: None, tries: 0, keyed, perhaps_done: false }
     }
 }

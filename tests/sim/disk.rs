@@ -31,21 +31,21 @@ pub struct Content {
 
 impl Content {
     /// The fingerprint of what is at a place.
-    pub fn print(&self, place: usize) -> Option<u64> {
-        let object = self.objects[place].as_ref()?;
-        if self.prints[place].get().is_none() {
-            self.prints[place].set(Some(object.fingerprint()));
+    pub fn print(&self, key: usize) -> Option<u64> {
+        let object = self.objects[key].as_ref()?;
+        if self.prints[key].get().is_none() {
+            self.prints[key].set(Some(object.fingerprint()));
         }
-        self.prints[place].get()
+        self.prints[key].get()
     }
 
     fn apply(&mut self, record: &Record) {
-        if let Record::Object(place, _) | Record::Forgotten(place) = record {
-            self.prints[usize::from(*place)].set(None);
+        if let Record::Object(key, _) | Record::Forgotten(key) = record {
+            self.prints[usize::from(*key)].set(None);
         }
         match record {
-            Record::Object(place, object) => self.objects[usize::from(*place)] = Some(Arc::clone(object)),
-            Record::Forgotten(place) => self.objects[usize::from(*place)] = None,
+            Record::Object(key, object) => self.objects[usize::from(*key)] = Some(Arc::clone(object)),
+            Record::Forgotten(key) => self.objects[usize::from(*key)] = None,
             Record::Barrier => {}
         }
     }
@@ -72,8 +72,8 @@ impl Disk {
     }
 
     /// An empty disk in a world of so many places.
-    pub fn new(places: usize) -> Self {
-        let empty = Content { objects: vec![None; places], prints: vec![Cell::new(None); places] };
+    pub fn new(keys: usize) -> Self {
+        let empty = Content { objects: vec![None; keys], prints: vec![Cell::new(None); keys] };
         Self {
             durable: empty.clone(),
             newest: empty,
@@ -85,8 +85,8 @@ impl Disk {
     }
 
     /// Whether the newest of a place is durable.
-    pub fn is_durable(&self, place: KeyId) -> bool {
-        let of = |content: &Content| content.objects[usize::from(place)].as_ref().map(Arc::as_ptr);
+    pub fn is_durable(&self, key: KeyId) -> bool {
+        let of = |content: &Content| content.objects[usize::from(key)].as_ref().map(Arc::as_ptr);
         of(&self.newest) == of(&self.durable)
     }
 
@@ -102,7 +102,7 @@ impl Disk {
     pub fn being_written(&self) -> Vec<KeyId> {
         self.writing
             .iter()
-            .filter_map(|record| if let Record::Object(place, _) = record { Some(*place) } else { None })
+            .filter_map(|record| if let Record::Object(key, _) = record { Some(*key) } else { None })
             .collect()
     }
 
@@ -129,9 +129,9 @@ impl Disk {
     }
 
     /// What a place held is gone, though nobody wrote that.
-    pub fn lose(&mut self, place: usize) {
-        self.durable.objects[place] = None;
-        self.newest.objects[place] = None;
+    pub fn lose(&mut self, key: usize) {
+        self.durable.objects[key] = None;
+        self.newest.objects[key] = None;
     }
 
     /// The process dies. The group under way may have reached the disk all the same. Returns how many records are lost.

@@ -53,12 +53,12 @@ pub enum Then {
         /// Its job.
         job: u64,
         /// The key.
-        place: KeyId,
+        key: KeyId,
         /// The number that it gave.
         round: u32,
     },
     /// A promise or an accepted cell is durable.
-    Voted { epoch: u64, to: NodeId, job: u64, place: KeyId, ballot: Ballot, input: Input },
+    Voted { epoch: u64, to: NodeId, job: u64, key: KeyId, ballot: Ballot, input: Input },
     /// The own copy of a write counts.
     OwnHeld {
         /// The job.
@@ -220,9 +220,9 @@ impl Node {
         io.queue.after(delay, Event::Tick { host: self.host, life });
         // Of what others missed only the partitions are known: everything in them is told.
         for (number, partition) in io.partition_of.iter().enumerate() {
-            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
+            let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             let missed = self.marks.durable.missed.iter().filter(|(_, assignment)| assignment == partition);
-            self.hints.extend(missed.map(|(to, _)| (*to, place)));
+            self.hints.extend(missed.map(|(to, _)| (*to, key)));
         }
         self.start_watch(io);
         self.adopt(io);
@@ -383,9 +383,9 @@ impl Node {
 
     fn durable(&mut self, io: &mut Io, then: Then) {
         match then {
-            Then::Held { epoch, to, job, place, round } => self.tell_held(io, epoch, to, job, place, round),
-            Then::Voted { epoch, to, job, place, ballot, input } => {
-                self.tell_vote(io, (to, job), epoch, place, ballot, input)
+            Then::Held { epoch, to, job, key, round } => self.tell_held(io, epoch, to, job, key, round),
+            Then::Voted { epoch, to, job, key, ballot, input } => {
+                self.tell_vote(io, (to, job), epoch, key, ballot, input)
             }
             Then::OwnHeld { job, round } => self.own_held(io, job, round),
             Then::Pulled { partition, question } => self.pulled(io, partition, question),
@@ -481,10 +481,10 @@ impl Node {
                 self.silent_until.insert(from, io.queue.now() + 1_000_000);
                 self.unreachable(io, from, job);
             }
-            Word::Read { client, turn, place, all } => self.read(io, ReplyTo::Client { client, turn }, place, all),
+            Word::Read { client, turn, key, all } => self.read(io, ReplyTo::Client { client, turn }, key, all),
             Word::Write { client, turn, wanted } => self.write(io, ReplyTo::Client { client, turn }, *wanted, None),
-            Word::Strong { client, turn, place, operation } => {
-                self.strong_request(io, ReplyTo::Client { client, turn }, place, operation)
+            Word::Strong { client, turn, key, operation } => {
+                self.strong_request(io, ReplyTo::Client { client, turn }, key, operation)
             }
             Word::Found { .. } | Word::Became { .. } | Word::Decided { .. } => {}
         }
@@ -561,18 +561,18 @@ impl Node {
     fn deliver_hints(&mut self, io: &mut Io, view: &View) {
         // No answer came: they are due again.
         self.jobs.retain(|_, job| !job.is_given_up(io.queue.now()));
-        self.hints.retain(|(_, place)| {
-            !io.changes.entries.contains_key(place) || self.disk.newest.objects[usize::from(*place)].is_some()
+        self.hints.retain(|(_, key)| {
+            !io.changes.entries.contains_key(key) || self.disk.newest.objects[usize::from(*key)].is_some()
         });
         let under_way = self.jobs.values().filter(|job| job.is_hint()).count();
         let partitions: BTreeSet<_> =
-            self.hints.iter().map(|(to, place)| (*to, io.partition_of[usize::from(*place)])).collect();
+            self.hints.iter().map(|(to, key)| (*to, io.partition_of[usize::from(*key)])).collect();
         if partitions != self.marks.newest.missed {
             self.note(io, Note::Missed(partitions));
         }
         let due: Vec<_> = self.hints.iter().copied().collect();
-        for (to, place) in due.into_iter().take(HINTS_AT_ONCE.saturating_sub(under_way)) {
-            self.deliver_hint(io, view, to, place);
+        for (to, key) in due.into_iter().take(HINTS_AT_ONCE.saturating_sub(under_way)) {
+            self.deliver_hint(io, view, to, key);
         }
     }
 }

@@ -74,29 +74,23 @@ pub struct Records {
 }
 
 impl Records {
-    pub fn applied(
-        &mut self,
-        place: usize,
-        (op, dot): (OpId, Dot),
-        edit: Edit,
-        seen: Context,
-    ) -> Result<(), Violation> {
-        self.keys.entry(place).or_default().applied.push((dot, edit, seen));
+    pub fn applied(&mut self, key: usize, (op, dot): (OpId, Dot), edit: Edit, seen: Context) -> Result<(), Violation> {
+        self.keys.entry(key).or_default().applied.push((dot, edit, seen));
         if self.applied.insert(op) || self.may_repeat.contains(&op) {
             return Ok(());
         }
-        Err(Violation(Promise::Once, format!("{op:?} of k{place} took effect twice, and no answer to it was unknown")))
+        Err(Violation(Promise::Once, format!("{op:?} of k{key} took effect twice, and no answer to it was unknown")))
     }
 
-    pub fn purged(&mut self, place: usize, tombstone: &Object) {
-        let Some(key) = self.keys.get_mut(&place) else { return };
+    pub fn purged(&mut self, index_key: usize, tombstone: &Object) {
+        let Some(key) = self.keys.get_mut(&index_key) else { return };
         let mut all = tombstone.context.clone();
         key.purged.last().into_iter().for_each(|earlier| all.merge(earlier));
         key.purged.push(all);
     }
 
-    pub fn check(&mut self, place: usize, found: Option<&Object>) -> Result<(), Violation> {
-        let (Some(key), Some(found)) = (self.keys.get(&place), found) else { return Ok(()) };
+    pub fn check(&mut self, index_key: usize, found: Option<&Object>) -> Result<(), Violation> {
+        let (Some(key), Some(found)) = (self.keys.get(&index_key), found) else { return Ok(()) };
         let shown = found.siblings.iter().find_map(|sibling| serde_json::from_slice(&sibling.live(0)?.1.0).ok());
         let (shown, none): (Value, _) = (shown.unwrap_or_default(), Context::new());
         let tags: BTreeSet<u64> = shown["tags"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
@@ -127,6 +121,6 @@ impl Records {
             }
             expected += &format!(" [sum {sum}, tags {put:?}, a name of {names:?}]");
         }
-        Err(Violation(Promise::Merged, format!("k{place} shows {shown}, and its operations give{expected}")))
+        Err(Violation(Promise::Merged, format!("k{index_key} shows {shown}, and its operations give{expected}")))
     }
 }

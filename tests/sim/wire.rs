@@ -19,7 +19,7 @@ use ringfort_proto::watch::feed::{Cursor, Page};
 #[derive(Debug, Clone)]
 pub struct Wanted {
     /// The key.
-    pub place: KeyId,
+    pub key: KeyId,
     /// The operation, the same in every try.
     pub op: OpId,
     /// Whether the device named it.
@@ -188,7 +188,7 @@ pub enum Word {
         /// Its turn.
         turn: u64,
         /// The key.
-        place: KeyId,
+        key: KeyId,
         /// All owners' answers are wanted.
         all: bool,
     },
@@ -202,7 +202,7 @@ pub enum Word {
         wanted: Box<Wanted>,
     },
     /// A device asks about a strong key.
-    Strong { client: usize, turn: u64, place: KeyId, operation: Operation },
+    Strong { client: usize, turn: u64, key: KeyId, operation: Operation },
     /// It gets the answer.
     Decided { turn: u64, end: Box<End> },
     /// A device gets what it read.

@@ -216,10 +216,10 @@ impl World {
         let logs: Vec<_> =
             buckets.iter().filter(|_| plan.sinks).map(|bucket| Bucket { kind: Kind::Siblings, ..*bucket }).collect();
         buckets.extend(logs);
-        let places = partition_of.len() + if plan.sinks { LOG_PLACES } else { 0 };
+        let index_keys = partition_of.len() + if plan.sinks { LOG_PLACES } else { 0 };
         let log = Log::new(View::first(&[node_of(0)], buckets));
         let net = Net::new(faults.weather());
-        let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(places))).collect();
+        let nodes = (0..hosts).map(|host| Node::new(host, Disk::new(index_keys))).collect();
         let (clients, pause) =
             if faults.enabled().is_empty() { CROWD } else { (CLIENTS, if plan.maps { PAUSE / 3 } else { PAUSE }) };
         let clients = (0..clients).map(|_| Client::new(bucket_of.len(), pause)).collect();
@@ -426,7 +426,7 @@ impl World {
             self.io.check(checked);
             return;
         }
-        let silent: Vec<_> = (0..self.last_reads.len()).filter(|place| !self.last_reads[*place]).collect();
+        let silent: Vec<_> = (0..self.last_reads.len()).filter(|key| !self.last_reads[*key]).collect();
         self.io.check(Err(Violation(
             Promise::Well,
             format!("long after all is well, nobody can read the keys {silent:?}"),

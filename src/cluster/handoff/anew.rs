@@ -29,12 +29,12 @@ pub(super) async fn begin(
     let (assignment, me) = (view.assignment(partition), handoff.cluster.who.node);
     let buckets = view.state.buckets.values().filter(|bucket| assignment.is_elsewhere(me, bucket.numbers));
     let (looker, buckets) = (handoff.clone(), buckets.map(|bucket| bucket.id).collect());
-    let held = worker::block("looking what may be deleted", move || places_in(&looker, partition, &buckets)).await?;
+    let held = worker::block("looking what may be deleted", move || keys_in(&looker, partition, &buckets)).await?;
     if !held.is_empty() {
         tracing::info!(%partition, keys = held.len(), "others have purged since what was deleted; all is brought anew");
     }
-    for place in held {
-        give_up(handoff, &place, || true).await?;
+    for key in held {
+        give_up(handoff, &key, || true).await?;
     }
     handoff.store.raise_floor(partition, floor);
     let noted = handoff.cluster.change_marks(move |marks| {
@@ -44,16 +44,16 @@ pub(super) async fn begin(
 }
 
 /// Everything that is here of a partition's buckets, whole or damaged.
-fn places_in(
+fn keys_in(
     handoff: &Handoff,
     partition: PartitionId,
     buckets: &BTreeSet<BucketId>,
 ) -> Result<Vec<IndexKey>, NodeError> {
-    handoff.keys.wait_for_all_of_it()?;
-    let mut places = Vec::new();
-    handoff.store.scan_raw(partition, &mut |place, _| {
-        places.extend(IndexKey::parse(place).filter(|place| buckets.contains(&place.bucket())));
+    handoff.keys.wait_for_index()?;
+    let mut keys = Vec::new();
+    handoff.store.scan_raw(partition, &mut |key, _| {
+        keys.extend(IndexKey::parse(key).filter(|key| buckets.contains(&key.bucket())));
         ControlFlow::Continue(())
     })?;
-    Ok(places)
+    Ok(keys)
 }

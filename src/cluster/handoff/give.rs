@@ -57,7 +57,7 @@ impl Handoff {
         let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
-            this.keys.wait_for_all_of_it()?;
+            this.keys.wait_for_index()?;
             if whole { this.objects(&walk) } else { this.digests(&walk) }
         });
         page.await.unwrap_or(Response::Refused(Why::NotYet))
@@ -65,14 +65,14 @@ impl Handoff {
 
     fn objects(&self, walk: &Walk) -> Result<Response, NodeError> {
         let (mut objects, mut bytes) = (Vec::new(), 0);
-        let more = walk.visit(&self.store, &mut |place, object| {
-            let sealed = Sealed::of(place, &object);
+        let more = walk.visit(&self.store, &mut |key, object| {
+            let sealed = Sealed::of(key, &object);
             let full = objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
             if full && !objects.is_empty() {
                 return ControlFlow::Break(());
             }
-            bytes += sealed.len() + place.as_bytes().len();
-            objects.push((WireKey::from(place), sealed));
+            bytes += sealed.len() + key.as_bytes().len();
+            objects.push((WireKey::from(key), sealed));
             ControlFlow::Continue(())
         })?;
         Ok(Response::Objects { objects, more })
@@ -80,24 +80,24 @@ impl Handoff {
 
     fn digests(&self, walk: &Walk) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
-        let more = walk.visit(&self.store, &mut |place, object| {
+        let more = walk.visit(&self.store, &mut |key, object| {
             if digests.len() >= HANDOFF_PAGE_OBJECTS {
                 return ControlFlow::Break(());
             }
-            digests.push((WireKey::from(place), object.fingerprint()));
+            digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
         })?;
         Ok(Response::Digests { digests, more })
     }
 
     /// Certain objects of a partition.
-    pub fn these(&self, view: &View, partition: PartitionId, places: &[WireKey]) -> Response {
-        if !self.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
+    pub fn these(&self, view: &View, partition: PartitionId, keys: &[WireKey]) -> Response {
+        if !self.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
         let (mut objects, mut bytes, mut more) = (Vec::new(), 0, false);
-        for place in places {
-            let Ok((key, object)) = self.replica.held(place) else { return Response::Refused(Why::NotYet) };
+        for index_key in keys {
+            let Ok((key, object)) = self.replica.held(index_key) else { return Response::Refused(Why::NotYet) };
             let Some(object) = object else { continue };
             let sealed = Sealed::of(&key, &object);
             if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
@@ -105,7 +105,7 @@ impl Handoff {
                 break;
             }
             bytes += sealed.len();
-            objects.push((place.clone(), sealed));
+            objects.push((index_key.clone(), sealed));
         }
         Response::Objects { objects, more }
     }
@@ -123,8 +123,8 @@ impl Walk {
         for bucket in self.buckets.range(first..) {
             let behind = self.after.as_ref().filter(|after| after.bucket() == *bucket);
             let from = behind.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
-            store.scan(self.partition, *bucket, from, &mut |place, object| {
-                let flow = visit(place, object);
+            store.scan(self.partition, *bucket, from, &mut |key, object| {
+                let flow = visit(key, object);
                 broke = flow.is_break();
                 flow
             })?;

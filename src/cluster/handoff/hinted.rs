@@ -41,8 +41,8 @@ pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
         && let Some(due) = hints.take(to, HINTS_AT_ONCE)
     {
         told = match due {
-            Due::Keys(_, places) => {
-                let (told, not_taken) = tell_keys(&handoff, to, places).await;
+            Due::Keys(_, keys) => {
+                let (told, not_taken) = tell_keys(&handoff, to, keys).await;
                 left.extend(not_taken.into_iter().map(Left::Key));
                 told
             }
@@ -58,7 +58,7 @@ pub(super) async fn run(handoff: Arc<Handoff>, to: NodeId) {
     let waits = !left.is_empty();
     for left in left {
         match left {
-            Left::Key(place) => handoff.cluster.missed(to, &place),
+            Left::Key(key) => handoff.cluster.missed(to, &key),
             Left::Whole(partition) => hints.miss_all(to, partition),
         }
     }
@@ -75,37 +75,36 @@ enum Left {
 }
 
 /// With those that were not taken.
-async fn tell_keys(handoff: &Handoff, to: NodeId, places: Vec<IndexKey>) -> (Delivery, Vec<IndexKey>) {
-    let told = join_all(places.iter().map(|place| send_key(handoff, to, place))).await;
+async fn tell_keys(handoff: &Handoff, to: NodeId, keys: Vec<IndexKey>) -> (Delivery, Vec<IndexKey>) {
+    let told = join_all(keys.iter().map(|key| send_key(handoff, to, key))).await;
     let worst = told.iter().map(|(told, _)| *told).max().unwrap_or(Delivery::All);
-    let left =
-        places.into_iter().zip(told).filter(|(_, (told, _))| *told != Delivery::All).map(|(place, _)| place).collect();
+    let left = keys.into_iter().zip(told).filter(|(_, (told, _))| *told != Delivery::All).map(|(key, _)| key).collect();
     (worst, left)
 }
 
 /// Has a node merge what is durable here; with the bytes that were sent.
-pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, place: &IndexKey) -> (Delivery, u64) {
+pub(crate) async fn send_key(handoff: &Handoff, to: NodeId, key: &IndexKey) -> (Delivery, u64) {
     let view = handoff.control.view();
-    let Some(known) = view.bucket(place.bucket()) else { return (Delivery::All, 0) };
-    if !view.assignment(place.partition()).is_owner(to, known.numbers) {
+    let Some(known) = view.bucket(key.bucket()) else { return (Delivery::All, 0) };
+    if !view.assignment(key.partition()).is_owner(to, known.numbers) {
         return (Delivery::All, 0);
     }
-    let (store, floor) = (&handoff.store, handoff.store.floor(place.partition()));
+    let (store, floor) = (&handoff.store, handoff.store.floor(key.partition()));
     // What is damaged or given up here is not ours to tell.
-    let Ok(Some(object)) = store.read(place) else {
-        let is_on_its_way = store.newest(place).is_ok_and(|newest| newest.is_some());
+    let Ok(Some(object)) = store.read(key) else {
+        let is_on_its_way = store.newest(key).is_ok_and(|newest| newest.is_some());
         return (if is_on_its_way { Delivery::Some } else { Delivery::All }, 0);
     };
     // What was missed may be on its way to the disk still.
-    let all_of_it = store.newest(place).is_ok_and(|newest| newest.as_ref() == Some(&object));
-    let sealed = Sealed::of(place, &object);
+    let all_of_it = store.newest(key).is_ok_and(|newest| newest.as_ref() == Some(&object));
+    let sealed = Sealed::of(key, &object);
     let bytes = sealed.len() as u64;
-    let request = Request::Merge { place: WireKey::from(place), object: sealed, round: 0 };
-    let body = handoff.cluster.question_at(&view, place.partition(), floor, time::millis(ANSWER_BUDGET), request);
+    let request = Request::Merge { key: WireKey::from(key), object: sealed, round: 0 };
+    let body = handoff.cluster.question_at(&view, key.partition(), floor, time::millis(ANSWER_BUDGET), request);
     let told = match handoff.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await {
         Ok(ResponseFrame { response: Response::Held { .. }, .. }) if all_of_it => Delivery::All,
         Ok(ResponseFrame { response: Response::Refused(Why::BelowFloor), floor, .. }) => {
-            store.raise_floor(place.partition(), floor);
+            store.raise_floor(key.partition(), floor);
             Delivery::Some
         }
         Ok(_) => Delivery::Some,
@@ -121,10 +120,10 @@ async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> 
     loop {
         let (reader, from) = (handoff.clone(), after.clone());
         let page = worker::block("comparing a partition", move || {
-            reader.keys.wait_for_all_of_it()?;
+            reader.keys.wait_for_index()?;
             let mut page = Vec::new();
-            reader.store.scan_partition(partition, from.as_ref(), &mut |place, object| {
-                page.push((place.clone(), object.fingerprint()));
+            reader.store.scan_partition(partition, from.as_ref(), &mut |key, object| {
+                page.push((key.clone(), object.fingerprint()));
                 if page.len() < HANDOFF_PAGE_OBJECTS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             Ok(page)
@@ -132,7 +131,7 @@ async fn compare(handoff: &Arc<Handoff>, to: NodeId, partition: PartitionId) -> 
         let Ok(page) = page.await else { return Delivery::Some };
         let Some((last, _)) = page.last().cloned() else { return told };
         let differing: Vec<IndexKey> =
-            page.into_iter().filter(|(place, mine)| theirs.get(place) != Some(mine)).map(|(place, _)| place).collect();
+            page.into_iter().filter(|(key, mine)| theirs.get(key) != Some(mine)).map(|(key, _)| key).collect();
         for some in differing.chunks(HINTS_AT_ONCE) {
             told = told.max(tell_keys(handoff, to, some.to_vec()).await.0);
             if told == Delivery::Silent {
@@ -151,8 +150,8 @@ async fn digests_of(handoff: &Handoff, to: NodeId, partition: PartitionId) -> Op
         let body = handoff.keys.question(&handoff.control.view(), partition, time::millis(ANSWER_BUDGET), request);
         match handoff.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.ok()?.response {
             Response::Digests { digests, more } => {
-                after = digests.last().and_then(|(place, _)| place.get());
-                all.extend(digests.into_iter().filter_map(|(place, digest)| Some((place.get()?, digest))));
+                after = digests.last().and_then(|(key, _)| key.get());
+                all.extend(digests.into_iter().filter_map(|(key, digest)| Some((key.get()?, digest))));
                 if !more || after.is_none() {
                     return Some(all);
                 }

@@ -169,7 +169,7 @@ impl Transfer {
                 let answer = self.ask_page(from, Request::PageOfObjects { partition, after: behind(after) }).await;
                 match answer.map(|answer| (Read::of(&answer), answer.response)) {
                     Some((read, Response::Objects { objects, more })) => {
-                        let last = objects.last().and_then(|(place, _)| place.get());
+                        let last = objects.last().and_then(|(key, _)| key.get());
                         pull.objects(question, objects.len(), last, more, now_ms());
                         match self.store(&objects, read, until).await {
                             Some(bytes) => {
@@ -185,17 +185,17 @@ impl Transfer {
             Effect::AskDigests { from, question, after } => {
                 match self.ask_page(from, Request::PageOfDigests { partition, after: behind(after) }).await {
                     Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
-                        let last = digests.last().and_then(|(place, _)| place.get());
+                        let last = digests.last().and_then(|(key, _)| key.get());
                         let store = &self.handoff.store;
                         let differing = digests
                             .into_iter()
-                            .filter_map(|(place, theirs)| place.get().filter(|place| !store.holds(place, theirs)));
+                            .filter_map(|(key, theirs)| key.get().filter(|key| !store.holds(key, theirs)));
                         pull.digests(question, differing.collect(), last, more, now_ms());
                     }
                     _ => pull.refused(question, now_ms()),
                 }
             }
-            Effect::AskThese { from, question, places } => match self.fetch(from, &places, until).await {
+            Effect::AskThese { from, question, keys } => match self.fetch(from, &keys, until).await {
                 Some(bytes) => {
                     self.count(bytes);
                     pull.objects(question, 0, None, false, now_ms());
@@ -212,17 +212,16 @@ impl Transfer {
 
     /// Brings certain objects, in as many answers as it takes; each is durable before the next is asked for, so that no
     /// more than one is in memory. Returns how many bytes came; none where not all of them did.
-    pub async fn fetch(&self, from: NodeId, places: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
-        let (mut left, mut bytes) = (places, 0);
+    pub async fn fetch(&self, from: NodeId, keys: &[IndexKey], until: &watch::Receiver<()>) -> Option<u64> {
+        let (mut left, mut bytes) = (keys, 0);
         loop {
-            let request =
-                Request::These { partition: self.partition, places: left.iter().map(WireKey::from).collect() };
+            let request = Request::These { partition: self.partition, keys: left.iter().map(WireKey::from).collect() };
             let answer = self.ask(from, request).await?;
             let read = Read::of(&answer);
             let Response::Objects { objects, more } = answer.response else { return None };
-            let last = objects.last().and_then(|(place, _)| place.get());
+            let last = objects.last().and_then(|(key, _)| key.get());
             bytes += self.store(&objects, read, until).await?;
-            let at = last.and_then(|last| left.iter().position(|place| *place == last));
+            let at = last.and_then(|last| left.iter().position(|key| *key == last));
             match at.and_then(|at| left.get(at + 1..)).filter(|rest| more && !rest.is_empty()) {
                 Some(_) if until.has_changed().is_err() => return None,
                 Some(rest) => left = rest,
@@ -262,9 +261,9 @@ impl Transfer {
     async fn store(&self, objects: &[(WireKey, Sealed)], read: Read, until: &watch::Receiver<()>) -> Option<u64> {
         let (began, mut bytes) = (time::mono(), 0_u64);
         let mut pendings = Vec::with_capacity(objects.len());
-        for (place, object) in objects {
+        for (key, object) in objects {
             bytes += object.len() as u64;
-            pendings.extend(self.merge(place, object, read, until).await?);
+            pendings.extend(self.merge(key, object, read, until).await?);
         }
         for pending in pendings {
             pending.durable().await.ok()?;
@@ -278,22 +277,22 @@ impl Transfer {
     /// the page need not come again for it.
     async fn merge(
         &self,
-        place: &WireKey,
+        key: &WireKey,
         object: &Sealed,
         read: Read,
         until: &watch::Receiver<()>,
     ) -> Option<Option<Pending>> {
-        let place = place.get().filter(|place| place.partition() == self.partition)?;
+        let key = key.get().filter(|key| key.partition() == self.partition)?;
         // Of a bucket that is gone by now nothing is needed.
-        let Some(known) = self.handoff.control.view().bucket(place.bucket()) else { return Some(None) };
-        let mut object = object.open(&place).ok()?;
+        let Some(known) = self.handoff.control.view().bucket(key.bucket()) else { return Some(None) };
+        let mut object = object.open(&key).ok()?;
         object.rebase(read.steady_ms, now_ms());
         loop {
             // An answer may come after this node has given the key up. Nothing would remove that copy.
-            if super::may_give_up(&self.handoff.control.view(), self.handoff.cluster.who.node, &place) {
+            if super::may_give_up(&self.handoff.control.view(), self.handoff.cluster.who.node, &key) {
                 return Some(None);
             }
-            match self.handoff.store.merge(&place, &object, known.kind, read.floor) {
+            match self.handoff.store.merge(&key, &object, known.kind, read.floor) {
                 Err(StoreError::Busy) if until.has_changed().is_ok() => tokio::time::sleep(HANDOFF_BUSY_PAUSE).await,
                 merged => return merged.ok(),
             }

@@ -51,7 +51,7 @@ impl Repair {
         };
         match self.page_of_leaves(view, to, partition, leaves, after, None).await {
             Some((digests, last)) => {
-                let digests = digests.iter().map(|(place, digest)| (WireKey::from(place), *digest)).collect();
+                let digests = digests.iter().map(|(key, digest)| (WireKey::from(key), *digest)).collect();
                 Response::Digests { digests, more: last.is_some() }
             }
             None => Response::Refused(Why::NotYet),
@@ -59,15 +59,15 @@ impl Repair {
     }
 
     /// What is newest at these places. What is not durable yet is no more than a reason to wait.
-    pub fn tell_digests_of(&self, view: &View, partition: PartitionId, places: Vec<WireKey>) -> Response {
-        if !self.handoff.may_give(view, partition) || places.len() > HANDOFF_PAGE_OBJECTS {
+    pub fn tell_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+        if !self.handoff.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
             return Response::Refused(Why::NotYet);
         }
         let mut digests = Vec::new();
-        for place in places {
-            let Some(key) = place.get() else { return Response::Refused(Why::NotYet) };
+        for index_key in keys {
+            let Some(key) = index_key.get() else { return Response::Refused(Why::NotYet) };
             let Ok(newest) = self.store.newest(&key) else { return Response::Refused(Why::NotYet) };
-            digests.extend(newest.map(|object| (place, object.fingerprint())));
+            digests.extend(newest.map(|object| (index_key, object.fingerprint())));
         }
         Response::Digests { digests, more: false }
     }
@@ -82,10 +82,10 @@ impl Repair {
     pub(super) async fn tree_of(self: &Arc<Self>, view: &View, other: NodeId, partition: PartitionId) -> Option<Tree> {
         let (walk, this) = (self.walk(view, other, partition, None)?, self.clone());
         let tree = worker::block("making a partition's tree", move || {
-            this.keys.wait_for_all_of_it()?;
+            this.keys.wait_for_index()?;
             let mut tree = Tree::default();
-            walk.visit(&this.store, &mut |place, object| {
-                tree.add(place.as_bytes(), object.fingerprint());
+            walk.visit(&this.store, &mut |key, object| {
+                tree.add(key.as_bytes(), object.fingerprint());
                 ControlFlow::Continue(())
             })?;
             Ok(tree)
@@ -105,17 +105,17 @@ impl Repair {
     ) -> Option<Page> {
         let (walk, this) = (self.walk(view, other, partition, after)?, self.clone());
         let page = worker::block("reading a page of a partition's leaves", move || -> Result<Page, NodeError> {
-            this.keys.wait_for_all_of_it()?;
+            this.keys.wait_for_index()?;
             let (mut digests, mut last): (Vec<(IndexKey, u64)>, _) = (Vec::new(), None);
-            walk.visit(&this.store, &mut |place, object| {
-                let is_behind = until.as_ref().is_some_and(|end| end.as_ref().is_some_and(|end| place > end));
+            walk.visit(&this.store, &mut |key, object| {
+                let is_behind = until.as_ref().is_some_and(|end| end.as_ref().is_some_and(|end| key > end));
                 let is_full = until.is_none() && digests.len() >= HANDOFF_PAGE_OBJECTS;
                 if is_behind || is_full {
-                    last = digests.last().map(|(place, _)| place.clone());
+                    last = digests.last().map(|(key, _)| key.clone());
                     return ControlFlow::Break(());
                 }
-                if leaves.has(place.as_bytes()) {
-                    digests.push((place.clone(), object.fingerprint()));
+                if leaves.has(key.as_bytes()) {
+                    digests.push((key.clone(), object.fingerprint()));
                 }
                 ControlFlow::Continue(())
             })?;

@@ -69,15 +69,15 @@ impl Comparing {
                 Some((mine, theirs, last)) => core.digests(question, mine, theirs, last, now_ms()),
                 None => core.refused(question),
             },
-            Effect::LookAgain { question, places } => match self.look_again(&places).await {
+            Effect::LookAgain { question, keys } => match self.look_again(&keys).await {
                 Some(now) => core.looked_again(question, &now, now_ms()),
                 None => core.refused(question),
             },
-            Effect::Bring { question, places } => match self.bring(&places).await {
+            Effect::Bring { question, keys } => match self.bring(&keys).await {
                 Some(changed) => core.brought(question, changed, now_ms()),
                 None => core.refused(question),
             },
-            Effect::Send { question, places } => match self.send(&places).await {
+            Effect::Send { question, keys } => match self.send(&keys).await {
                 Some(sent) => core.sent(question, sent, now_ms()),
                 None => core.refused(question),
             },
@@ -117,7 +117,7 @@ impl Comparing {
         let Response::Digests { digests, more } = self.ask(request).await? else { return None };
         let theirs = self.read(digests)?;
         // In order and behind what was asked for: else it would never end.
-        let first = after.iter().chain(theirs.iter().map(|(place, _)| place));
+        let first = after.iter().chain(theirs.iter().map(|(key, _)| key));
         if !first.clone().zip(first.skip(1)).all(|(one, next)| one < next) {
             return None;
         }
@@ -132,38 +132,37 @@ impl Comparing {
     }
 
     fn read(&self, digests: Vec<(WireKey, u64)>) -> Option<Vec<(IndexKey, u64)>> {
-        let read = |(place, digest): (WireKey, u64)| {
-            Some((place.get().filter(|place| place.partition() == self.partition)?, digest))
-        };
+        let read =
+            |(key, digest): (WireKey, u64)| Some((key.get().filter(|key| key.partition() == self.partition)?, digest));
         digests.into_iter().map(read).collect()
     }
 
-    async fn look_again(&self, places: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
+    async fn look_again(&self, keys: &[IndexKey]) -> Option<BTreeMap<IndexKey, Pair>> {
         let mut now = BTreeMap::new();
-        for some in places.chunks(HANDOFF_PAGE_OBJECTS) {
+        for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let request =
-                Request::DigestsOf { partition: self.partition, places: some.iter().map(WireKey::from).collect() };
+                Request::DigestsOf { partition: self.partition, keys: some.iter().map(WireKey::from).collect() };
             let Response::Digests { digests, .. } = self.ask(request).await? else { return None };
             let theirs: BTreeMap<IndexKey, u64> = self.read(digests)?.into_iter().collect();
-            for place in some {
-                let mine = self.repair.store.newest(place).ok()?.map(|object| object.fingerprint());
-                now.insert(place.clone(), Pair { mine, theirs: theirs.get(place).copied() });
+            for key in some {
+                let mine = self.repair.store.newest(key).ok()?.map(|object| object.fingerprint());
+                now.insert(key.clone(), Pair { mine, theirs: theirs.get(key).copied() });
             }
         }
         Some(now)
     }
 
     /// Merges what the other one holds; how many of these places are something else now.
-    async fn bring(&self, places: &[IndexKey]) -> Option<usize> {
+    async fn bring(&self, keys: &[IndexKey]) -> Option<usize> {
         let counts = &self.repair.counts;
-        let here = |place: &IndexKey| self.repair.store.newest(place).ok().flatten().map(|here| here.fingerprint());
+        let here = |key: &IndexKey| self.repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
         // Nobody ends it but the node's own end.
         let (_goes_on, until) = watch::channel(());
         let (transfer, mut changed) = (Transfer::new(&self.repair.handoff, &self.view, self.partition), 0);
-        for some in places.chunks(HANDOFF_PAGE_OBJECTS) {
+        for some in keys.chunks(HANDOFF_PAGE_OBJECTS) {
             let before: Vec<_> = some.iter().map(here).collect();
             let bytes = transfer.fetch(self.other, some, &until).await?;
-            let now = some.iter().zip(before).filter(|(place, before)| here(place) != *before).count();
+            let now = some.iter().zip(before).filter(|(key, before)| here(key) != *before).count();
             count(&counts.brought, now);
             counts.bytes.fetch_add(bytes, Ordering::Relaxed);
             changed += now;
@@ -172,13 +171,12 @@ impl Comparing {
     }
 
     /// Has the other one merge what is here and not there.
-    async fn send(&self, places: &[(IndexKey, Option<u64>)]) -> Option<usize> {
+    async fn send(&self, keys: &[(IndexKey, Option<u64>)]) -> Option<usize> {
         let (repair, counts) = (&self.repair, &self.repair.counts);
-        let here = |place: &IndexKey| repair.store.newest(place).ok().flatten().map(|here| here.fingerprint());
-        let differing: Vec<_> =
-            places.iter().filter(|(place, theirs)| here(place) != *theirs).map(|(place, _)| place).collect();
+        let here = |key: &IndexKey| repair.store.newest(key).ok().flatten().map(|here| here.fingerprint());
+        let differing: Vec<_> = keys.iter().filter(|(key, theirs)| here(key) != *theirs).map(|(key, _)| key).collect();
         for some in differing.chunks(HINTS_AT_ONCE) {
-            for (told, bytes) in join_all(some.iter().map(|place| send_key(&repair.handoff, self.other, place))).await {
+            for (told, bytes) in join_all(some.iter().map(|key| send_key(&repair.handoff, self.other, key))).await {
                 if told != Delivery::All {
                     return None;
                 }

@@ -62,23 +62,23 @@ impl Survey {
     }
 
     /// In order: objects of a bucket follow each other.
-    fn add(&mut self, view: &View, place: &IndexKey, object: &Object, time: Time) -> u64 {
-        let entry = merkle::entry(place.as_bytes(), object.fingerprint());
+    fn add(&mut self, view: &View, key: &IndexKey, object: &Object, time: Time) -> u64 {
+        let entry = merkle::entry(key.as_bytes(), object.fingerprint());
         let size = size_of_live(object);
         match self.buckets.last_mut() {
-            Some(last) if last.bucket == place.bucket() => {
+            Some(last) if last.bucket == key.bucket() => {
                 last.sum = last.sum.wrapping_add(entry);
                 last.size.add(size);
             }
-            Some(_) | None => self.buckets.push(OfBucket { bucket: place.bucket(), sum: entry, size }),
+            Some(_) | None => self.buckets.push(OfBucket { bucket: key.bucket(), sum: entry, size }),
         }
         self.keys += 1;
         let memory = memory();
         if let Some(in_ms) = purge::goes_in_ms(object, memory, time) {
-            let from_ms = memory.now_ms.saturating_add(in_ms.max(view.tombstone_kept_ms(place, object, time)));
+            let from_ms = memory.now_ms.saturating_add(in_ms.max(view.tombstone_kept_ms(key, object, time)));
             self.tombstones_from_ms = Some(self.tombstones_from_ms.map_or(from_ms, |first| first.min(from_ms)));
         }
-        let bytes = place.as_bytes().len() as u64 + size_of_values(object);
+        let bytes = key.as_bytes().len() as u64 + size_of_values(object);
         self.bytes += bytes;
         bytes
     }
@@ -192,15 +192,15 @@ impl Repair {
         loop {
             let (began, repair) = (time::mono(), self.clone());
             let page = worker::block("looking through a partition", move || {
-                repair.keys.wait_for_all_of_it()?;
+                repair.keys.wait_for_index()?;
                 let (mut bytes, mut last, time) = (0, None, repair.clock.time_to_remove());
                 let view = repair.control.view();
-                repair.store.scan_partition(partition, after.as_ref(), &mut |place, object| {
-                    bytes += survey.add(&view, place, &object, time);
+                repair.store.scan_partition(partition, after.as_ref(), &mut |key, object| {
+                    bytes += survey.add(&view, key, &object, time);
                     if bytes < SURVEY_PAGE_BYTES {
                         return ControlFlow::Continue(());
                     }
-                    last = Some(place.clone());
+                    last = Some(key.clone());
                     ControlFlow::Break(())
                 })?;
                 Ok((survey, bytes, last))

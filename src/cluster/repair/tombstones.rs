@@ -129,7 +129,7 @@ impl Repair {
         waits: &mut FuturesUnordered<Waiting<PurgeAnswer>>,
     ) {
         let named =
-            |tombstones: Tombstones| tombstones.iter().map(|(place, print)| (WireKey::from(place), *print)).collect();
+            |tombstones: Tombstones| tombstones.iter().map(|(key, print)| (WireKey::from(key), *print)).collect();
         match effect {
             Effect::Ask { to, floor, tombstones } => {
                 waits.push(self.ask_about(
@@ -210,15 +210,15 @@ impl Repair {
         let mine = view.state.buckets.values().filter(|bucket| assignment.is_owner(me, bucket.numbers));
         let walk = Walk { partition, buckets: mine.map(|bucket| bucket.id).collect(), after: None };
         worker::block("looking for tombstones", move || {
-            this.keys.wait_for_all_of_it()?;
+            this.keys.wait_for_index()?;
             let (mut tombstones, mut highest) = (Vec::new(), None);
             let time = this.clock.time_to_remove();
             let unsent = (this.unsent)(partition);
             let view = this.control.view();
-            walk.visit(&this.store, &mut |place, object| {
-                let is_needed = || unsent.contains(place) || view.tombstone_kept_ms(place, &object, time) > 0;
+            walk.visit(&this.store, &mut |key, object| {
+                let is_needed = || unsent.contains(key) || view.tombstone_kept_ms(key, &object, time) > 0;
                 if purge::may_go(&object, memory(), time) && !is_needed() {
-                    tombstones.push((place.clone(), object.fingerprint()));
+                    tombstones.push((key.clone(), object.fingerprint()));
                     highest = highest.max(object.top().map(|(stamp, _)| stamp));
                 }
                 if tombstones.len() < TOMBSTONES_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -226,7 +226,7 @@ impl Repair {
             if !tombstones.is_empty() {
                 // Once more: a tombstone may have come during the walk.
                 let unsent = (this.unsent)(partition);
-                tombstones.retain(|(place, _)| !unsent.contains(place));
+                tombstones.retain(|(key, _)| !unsent.contains(key));
             }
             Ok((tombstones, highest))
         })
@@ -262,25 +262,22 @@ impl Repair {
         }
         let (assignment, me) = (view.assignment(partition), self.cluster.who.node);
         let mut owned = Vec::with_capacity(tombstones.len());
-        for (place, print) in tombstones {
-            let Some(place) = place.get().filter(|place| place.partition() == partition) else {
+        for (key, print) in tombstones {
+            let Some(key) = key.get().filter(|key| key.partition() == partition) else {
                 return Response::Refused(Why::NotYet);
             };
-            let known = view.bucket(place.bucket());
-            owned.push((place, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
+            let known = view.bucket(key.bucket());
+            owned.push((key, print, known.is_some_and(|known| assignment.is_owner(me, known.numbers))));
         }
         let this = self.clone();
         let looked = worker::block("looking at tombstones", move || {
-            let agrees = |(place, print, owned): &(IndexKey, u64, bool)| this.agrees(place, *print, *owned);
-            let stamps = owned.iter().filter_map(|(place, ..)| this.store.newest(place).ok()??.top());
+            let agrees = |(key, print, owned): &(IndexKey, u64, bool)| this.agrees(key, *print, *owned);
+            let stamps = owned.iter().filter_map(|(key, ..)| this.store.newest(key).ok()??.top());
             let highest = stamps.map(|(stamp, _)| stamp).max();
             let agreed: Vec<bool> = owned.iter().map(agrees).collect();
             // Afterwards, so that it has the entry of every tombstone that was seen.
             let unsent = (this.unsent)(partition);
-            Ok((
-                owned.iter().zip(agreed).map(|((place, ..), agrees)| agrees && !unsent.contains(place)).collect(),
-                highest,
-            ))
+            Ok((owned.iter().zip(agreed).map(|((key, ..), agrees)| agrees && !unsent.contains(key)).collect(), highest))
         });
         let Ok((agreed, highest)) = looked.await else { return Response::Refused(Why::NotYet) };
         if self.agree(partition, floor, highest).await {
@@ -291,12 +288,12 @@ impl Repair {
     }
 
     /// An owner holds the very same tombstone, durably, and can do without it; everybody else holds nothing.
-    fn agrees(&self, place: &IndexKey, print: u64, owned: bool) -> bool {
+    fn agrees(&self, key: &IndexKey, print: u64, owned: bool) -> bool {
         let store = &self.store;
-        let Ok(newest) = store.newest(place) else { return false };
+        let Ok(newest) = store.newest(key) else { return false };
         match newest {
             Some(object) if owned => {
-                store.holds(place, print) && purge::may_go(&object, memory(), self.clock.time_to_remove())
+                store.holds(key, print) && purge::may_go(&object, memory(), self.clock.time_to_remove())
             }
             Some(_) => false,
             None => !owned,
@@ -305,9 +302,8 @@ impl Repair {
 
     /// As an owner: all have agreed.
     pub async fn tell_removed(&self, partition: PartitionId, floor: u64, tombstones: &[(WireKey, u64)]) -> Response {
-        let named = |(place, print): &(WireKey, u64)| {
-            Some((place.get().filter(|place| place.partition() == partition)?, *print))
-        };
+        let named =
+            |(key, print): &(WireKey, u64)| Some((key.get().filter(|key| key.partition() == partition)?, *print));
         let tombstones: Option<Tombstones> = tombstones.iter().map(named).collect();
         match tombstones
             .filter(|tombstones| tombstones.len() <= TOMBSTONES_AT_ONCE && self.store.floor(partition) >= floor)
@@ -320,8 +316,8 @@ impl Repair {
     /// Removes what is unchanged; returns when that is durable.
     async fn remove_tombstones(&self, tombstones: &Tombstones) -> Result<(), StoreError> {
         let mut pendings = Vec::new();
-        for (place, print) in tombstones {
-            pendings.extend(self.remove_one(place, *print).await?);
+        for (key, print) in tombstones {
+            pendings.extend(self.remove_one(key, *print).await?);
         }
         count(&self.counts.purged, pendings.len());
         for pending in pendings {
@@ -332,11 +328,11 @@ impl Repair {
 
     async fn remove_one(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         print: u64,
     ) -> Result<Option<ringfort_store::partition::Pending>, StoreError> {
         loop {
-            let removed = self.store.update(place, |held, _| {
+            let removed = self.store.update(key, |held, _| {
                 let is_it = held.is_some_and(|held| held.fingerprint() == print);
                 if is_it { Decision::Remove(()) } else { Decision::Leave(()) }
             });

@@ -189,7 +189,7 @@ fn done(what: &str) -> Option<Notice> {
 /// Where the bucket is gone.
 pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<&Value>) -> Answer {
     let KeyQuery { visit, origin, bucket, key, view, from, notice, editor } = asked;
-    let place = node.keys.place_of(bucket, key)?;
+    let place = node.keys.key_owners(bucket, key)?;
     let live: Vec<&Sibling> = value.map(|value| value.object.live(value.now_ms).collect()).unwrap_or_default();
     let body = data::body_bytes(bucket, key);
     let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));

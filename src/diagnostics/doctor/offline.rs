@@ -138,8 +138,8 @@ impl Examining<'_, '_> {
     fn objects(&mut self, dir: &Path, state: &State) -> Vec<DamagedKey> {
         self.begins("index");
         let mut tally = Tally::new();
-        let walked = salvage::walk(dir, &mut |place, object| {
-            tally.object(state, place, object);
+        let walked = salvage::walk(dir, &mut |key, object| {
+            tally.object(state, key, object);
             self.read().map_err(|error| IndexError::Io { detail: error.to_string() })
         });
         match walked {
@@ -296,8 +296,8 @@ pub fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>
     let mut objects = 0_u64;
     for records in salvaged.groups.values() {
         for bytes in records {
-            if let Some((place, object)) = record::decode(bytes).as_ref().and_then(Record::change) {
-                opened.index.apply(&[Change { place, object }]).map_err(failed)?;
+            if let Some((key, object)) = record::decode(bytes).as_ref().and_then(Record::change) {
+                opened.index.apply(&[Change { key, object }]).map_err(failed)?;
                 objects += u64::from(object.is_some());
             }
         }
@@ -321,17 +321,17 @@ pub fn rebuild_journal(dir: &DataDir, identity: &Identity) -> Result<Vec<String>
 /// Removes objects that answer `corrupt`: their keys are absent then.
 fn remove_damaged(dir: &DataDir) -> Result<Vec<String>, OfflineError> {
     let mut bad = Vec::new();
-    salvage::walk(&dir.sub("index"), &mut |place, bytes| {
-        let whole = IndexKey::parse(place).is_some_and(|parsed| Object::decode(&parsed, bytes).is_ok());
+    salvage::walk(&dir.sub("index"), &mut |key, bytes| {
+        let whole = IndexKey::parse(key).is_some_and(|parsed| Object::decode(&parsed, bytes).is_ok());
         if !whole {
-            bad.push(place.to_vec());
+            bad.push(key.to_vec());
         }
         Ok(())
     })
     .map_err(failed)?;
     let index = FjallIndex::open(&dir.sub("index").join("db")).map_err(failed)?;
-    let removals: Vec<_> = bad.iter().map(|place| Change { place, object: None }).collect();
+    let removals: Vec<_> = bad.iter().map(|key| Change { key, object: None }).collect();
     index.apply(&removals).map_err(failed)?;
     index.settle(time::mono() + SETTLE_TIMEOUT).map_err(failed)?;
-    Ok(bad.iter().map(|place| format!("object {}", place.escape_ascii())).collect())
+    Ok(bad.iter().map(|key| format!("object {}", key.escape_ascii())).collect())
 }

@@ -36,8 +36,8 @@ impl Cache {
     /// None without markers.
     pub(super) async fn last_drop(&self, question: &Question) -> Result<Option<LastDrop>, NodeError> {
         let Some(markers) = self.markers(&question.bucket) else { return Ok(None) };
-        let place = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.place))?);
-        Ok(Some(LastDrop::of(self.keys.read_place(&place, None).await?.as_deref())))
+        let key = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.key))?);
+        Ok(Some(LastDrop::of(self.keys.read_key(&key, None).await?.as_deref())))
     }
 
     pub(super) async fn was_dropped(&self, question: &Question, basis: Basis) -> Result<bool, NodeError> {
@@ -73,7 +73,7 @@ impl Cache {
     /// # Errors
     /// Of a write. Repeat the drop then.
     pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
-        let marker = Key::new(LastDrop::key_of(&self.place(&bucket, &id).await?))?;
+        let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.learn_of_markers().await;
         if Box::pin(self.control.try_level(caller, Level::TWO)).await {
             Box::pin(self.start_drops(caller)).await;

@@ -58,7 +58,7 @@ impl Cache {
 
     /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may be computed twice.
     pub(super) async fn ask(&self, question: &Question, job: Job, ask: Ask) -> Result<bool, NodeError> {
-        for owner in self.cluster.live_owners(&question.place) {
+        for owner in self.cluster.live_owners(&question.key) {
             if owner == self.cluster.who.node {
                 return Ok(self.answer(job, ask).await);
             }

@@ -156,8 +156,8 @@ impl Run<'_> {
     async fn read(&self, position: Blob) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
         let (Search { index, span, .. }, keys, wall_ms) = (&self.search, &self.indexes.keys, time::wall_ms());
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
-        let place = IndexKey::new(index.bucket, &key);
-        let object = keys.read_place(&place, None).await?;
+        let index_key = IndexKey::new(index.bucket, &key);
+        let object = keys.read_key(&index_key, None).await?;
         let Some(mut object) =
             object.filter(|object| self.selection.is_hit(index, &position.0, object, span.way, wall_ms))
         else {
@@ -166,7 +166,7 @@ impl Run<'_> {
         if let Some((names, strong)) =
             self.indexes.control.state().strong_fields(index.bucket).filter(|_| self.query.with_values)
         {
-            let strong = keys.read_place(&IndexKey::new(strong.id, &key), None).await?;
+            let strong = keys.read_key(&IndexKey::new(strong.id, &key), None).await?;
             object = Arc::new(map::joined(Some(&object), strong.as_deref(), names, wall_ms));
         }
         let (size, at_ms) = object.size_and_time(wall_ms);

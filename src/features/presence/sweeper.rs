@@ -192,7 +192,7 @@ impl Presence {
     }
 
     async fn sweep(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
-        if self.cluster.live_owners(&tracked.place(&id)?).first() == Some(&self.cluster.who.node) {
+        if self.cluster.live_owners(&tracked.index_key(&id)?).first() == Some(&self.cluster.who.node) {
             self.fulfil(tracked, &id, Wish::Sweep).await?;
         }
         Ok(())

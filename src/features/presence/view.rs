@@ -80,7 +80,7 @@ impl Presence {
     /// Of a read.
     pub async fn get(self: &Arc<Self>, bucket: &str, id: &str) -> Result<Option<Present>, NodeError> {
         let Some(tracked) = self.find(bucket).await? else { return Ok(None) };
-        let stored = self.keys.read_place(&tracked.place(id)?, None).await?;
+        let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
         Ok(stored.and_then(|stored| self.present(id, &Row::all_of(&stored))))
     }
 

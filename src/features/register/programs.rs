@@ -56,14 +56,14 @@ impl Heard {
     }
 
     /// The first program in the id's rendezvous order, beside its holder. The order goes by names, so a restart keeps it.
-    pub(super) fn next(&self, lives: &Lives, place: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
-        let (age_ms, seed) = (now_ms() - self.at_ms, xxh3_64_with_seed(place.user_key(), 0));
+    pub(super) fn next(&self, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
+        let (age_ms, seed) = (now_ms() - self.at_ms, xxh3_64_with_seed(key.user_key(), 0));
         let up = self.all.iter().filter(|(life, program, silent_ms)| {
             Some(life.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
         });
         let (_, program, silent_ms) = up.max_by_key(|(life, program, _)| {
             (
-                lives.is_enrolled(life, place.bucket()),
+                lives.is_enrolled(life, key.bucket()),
                 program.url.is_some(),
                 xxh3_64_with_seed(program.life.name.as_bytes(), seed),
             )

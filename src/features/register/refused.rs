@@ -58,13 +58,13 @@ impl Registers {
     /// Makes room for this state among those of its id.
     pub(super) async fn drop_oldest_refused(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         fence: u64,
         state: &Stored,
     ) -> Result<(), NodeError> {
-        let bucket = self.control.state().buckets.get(&refused_bucket(place.bucket())).map(|bucket| bucket.id);
-        let bucket = bucket.ok_or_else(|| bucket_gone(place))?;
-        let prefix = key_of(place.user_key(), "");
+        let bucket = self.control.state().buckets.get(&refused_bucket(key.bucket())).map(|bucket| bucket.id);
+        let bucket = bucket.ok_or_else(|| bucket_gone(key))?;
+        let prefix = key_of(key.user_key(), "");
         let range = Range { prefix: prefix.clone().into(), after: Vec::new(), way: Way::Forward };
         let (page, _) = self.keys.list_bucket(bucket, range, PAGE_MAX, Depth::Brief).await?;
         let own = name_of(fence, state);
@@ -73,22 +73,22 @@ impl Registers {
         let mut others: Vec<_> = page.keys.into_iter().filter_map(named).filter(|(_, name)| *name != own).collect();
         others.sort_unstable();
         for (_, name) in others.iter().rev().skip(REFUSED_MAX - 1) {
-            self.write_refused(place, name, Action::Delete).await?;
+            self.write_refused(key, name, Action::Delete).await?;
             self.counts.lock().dropped += 1;
         }
         Ok(())
     }
 
-    async fn write_refused(&self, place: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
+    async fn write_refused(&self, key: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
         let view = self.control.view();
-        let bucket = view.state.buckets.get(&refused_bucket(place.bucket())).ok_or_else(|| bucket_gone(place))?;
-        Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(place.user_key(), name).into())?, action)).await
+        let bucket = view.state.buckets.get(&refused_bucket(key.bucket())).ok_or_else(|| bucket_gone(key))?;
+        Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(key.user_key(), name).into())?, action)).await
     }
 
     /// Returns its name when it is on disk.
     pub(super) async fn keep(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         by: String,
         fence: u64,
         state: &Stored,
@@ -97,13 +97,9 @@ impl Registers {
         let mut row = Row::default();
         row.fence = fence;
         row.set_state(Some(state));
-        let kept = RefusedState {
-            id_b64: codec::base64(place.user_key()),
-            by,
-            at: time::rfc3339(self.cluster.time_ms()),
-            row,
-        };
-        self.write_refused(place, &name, put_json(&kept)).await.map(|()| name)
+        let kept =
+            RefusedState { id_b64: codec::base64(key.user_key()), by, at: time::rfc3339(self.cluster.time_ms()), row };
+        self.write_refused(key, &name, put_json(&kept)).await.map(|()| name)
     }
 
     /// A page of the refused states of one id by rising fence, or of all ids; and where the next page begins.
@@ -140,7 +136,7 @@ impl Registers {
     /// # Errors
     /// [`NodeError::NotFound`] and others.
     pub async fn refused_state(&self, name: &str, id: &Key, kept: &str) -> Result<(RefusedView, Stored), NodeError> {
-        let bucket = refused_bucket(self.place(name, id).await?.bucket());
+        let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
         let missing = || NodeError::NotFound { what: "refused state", name: kept.escape_debug().to_string() };
         let key = Key::new(key_of(id.as_bytes(), kept).into()).map_err(|_too_long| missing())?;
         let body = Box::pin(self.keys.get_internal(&bucket, &key)).await?.ok_or_else(missing)?;
@@ -171,12 +167,12 @@ impl Registers {
                 return Err(Refusal::ConditionFailed.into());
             }
             if let Some(replaced) = found.row.state().filter(|present| *present != state) {
-                self.keep(&found.place, format!("restore by {}", caller.name), found.row.fence, &replaced).await?;
+                self.keep(&found.key, format!("restore by {}", caller.name), found.row.fence, &replaced).await?;
             }
             found.row.free();
             found.row.set_state(Some(&state));
             if self.replace(name, &found).await?.is_some() {
-                return self.write_refused(&found.place, kept, Action::Delete).await;
+                return self.write_refused(&found.key, kept, Action::Delete).await;
             }
             check_time(began_ms)?;
         }
@@ -187,6 +183,6 @@ impl Registers {
     pub async fn discard(&self, caller: &Caller, name: &str, id: &Key, kept: &str) -> Result<(), NodeError> {
         self.refused_state(name, id, kept).await?;
         self.audit(caller, "discards a refused state", name, id).await?;
-        self.write_refused(&self.place(name, id).await?, kept, Action::Delete).await
+        self.write_refused(&self.index_key(name, id).await?, kept, Action::Delete).await
     }
 }

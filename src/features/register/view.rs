@@ -65,8 +65,8 @@ impl IdView {
         Self { id, id_b64, fence: row.fence, etag, holder: None, since, next: None, size: row.size(), content_type }
     }
 
-    fn with_programs(self, heard: &Heard, lives: &Lives, place: &IndexKey, holder: Option<&str>) -> Self {
-        let (next, holder) = (heard.next(lives, place, holder), holder.and_then(|life| heard.holder(lives, life)));
+    fn with_programs(self, heard: &Heard, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Self {
+        let (next, holder) = (heard.next(lives, key, holder), holder.and_then(|life| heard.holder(lives, life)));
         Self { since: self.since.filter(|_| holder.is_some()), holder, next, ..self }
     }
 }
@@ -81,7 +81,7 @@ impl Registers {
         IdView::of(id.as_bytes(), &found.row, found.etag.clone()).with_programs(
             &heard,
             &state.tasks.lives,
-            &found.place,
+            &found.key,
             holder,
         )
     }
@@ -108,10 +108,10 @@ impl Registers {
                 return Ok(false);
             }
             (looked_at, last) = (looked_at + 1, id.to_vec());
-            let (row, place): (Row, _) = (from_json(&value)?, IndexKey::new(bucket, &Key::new(id.to_vec())?));
-            let holder = row.holder(floor_of(&view, &place)).map(str::to_owned);
+            let (row, key): (Row, _) = (from_json(&value)?, IndexKey::new(bucket, &Key::new(id.to_vec())?));
+            let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
             if by.is_none() || holder.as_deref().and_then(|life| life.splitn(3, '.').nth(2)) == by.as_deref() {
-                rows.push((IdView::of(id, &row, Some(operation::etag(value.dot))), place, holder));
+                rows.push((IdView::of(id, &row, Some(operation::etag(value.dot))), key, holder));
             }
             Ok(true)
         };
@@ -127,7 +127,7 @@ impl Registers {
         let (heard, state) = (self.programs.heard().await, self.control.state());
         let views = rows
             .into_iter()
-            .map(|(id, place, holder)| id.with_programs(&heard, &state.tasks.lives, &place, holder.as_deref()));
+            .map(|(id, key, holder)| id.with_programs(&heard, &state.tasks.lives, &key, holder.as_deref()));
         Ok((views.filter(|id| by.is_none() || id.holder.is_some()).collect(), next))
     }
 }

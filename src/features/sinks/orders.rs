@@ -137,7 +137,7 @@ impl SinkService {
         }
         let mut views = Vec::new();
         for (id, why) in self.listed_ids(name, listing, after, limit).await? {
-            let change = self.keys.read_place(&id.place(), None).await?.and_then(|entry| Change::of(&entry));
+            let change = self.keys.read_key(&id.index_key(), None).await?.and_then(|entry| Change::of(&entry));
             let Some((change, fed)) = change.zip(feeds.iter().find(|fed| fed.log == id.segment.bucket)) else {
                 continue;
             };
@@ -177,7 +177,7 @@ impl SinkService {
         let (feeds, number) = (&feeds, draw());
         let amend = |(segment, numbers): (Segment, Tally)| async move {
             let Some(fed) = feeds.iter().find(|fed| fed.log == segment.bucket) else { return Ok(Affected::default()) };
-            let stored = self.keys.read_place(&segment.place(), None).await?;
+            let stored = self.keys.read_key(&segment.index_key(), None).await?;
             let mut progress = Progress::of(stored.as_deref());
             let numbers = match order {
                 Order::Park => progress.waiting(fed.id, &self.existing(segment, &numbers).await?),
@@ -206,7 +206,7 @@ impl SinkService {
     async fn existing(&self, segment: Segment, numbers: &Tally) -> Result<Tally, NodeError> {
         let mut found = Tally::default();
         for number in numbers.iter().collect::<Vec<_>>() {
-            if self.keys.read_place(&EntryId { segment, number }.place(), None).await?.is_some() {
+            if self.keys.read_key(&EntryId { segment, number }.index_key(), None).await?.is_some() {
                 found.add(number);
             }
         }

@@ -254,7 +254,7 @@ impl SinkService {
     }
 
     pub(super) fn entry_here(&self, id: EntryId) -> Option<Change> {
-        Change::of(&*self.store.read(&id.place()).ok()??)
+        Change::of(&*self.store.read(&id.index_key()).ok()??)
     }
 
     pub(super) async fn lease_here(&self, name: &str, limit: usize, bytes_max: usize, lease_ms: u64) -> SinkResponse {
@@ -303,7 +303,7 @@ impl SinkService {
             .collect();
         let mut ids = Vec::new();
         for (segment, held) in held {
-            let needed = Progress::of(self.store.read(&segment.place()).ok()?.as_deref()).needed(feed, &held);
+            let needed = Progress::of(self.store.read(&segment.index_key()).ok()?.as_deref()).needed(feed, &held);
             ids.extend(needed.iter().take(WAITING_KEYS_MAX + 1).map(|number| EntryId { segment, number }));
             (ids.len() <= WAITING_KEYS_MAX).then_some(())?;
         }

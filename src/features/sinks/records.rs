@@ -38,14 +38,14 @@ impl SinkService {
 
     /// The first read puts these writes on a quorum. Of two sinks' reads for concurrent writes, the later second one then
     /// meets both.
-    async fn read_record(&self, bucket: Bucket, place: IndexKey, writes: Vec<Dot>) -> (IndexKey, Option<Object>) {
+    async fn read_record(&self, bucket: Bucket, key: IndexKey, writes: Vec<Dot>) -> (IndexKey, Option<Object>) {
         let read = async {
-            let first = self.keys.read_acknowledged(&bucket, &place, &writes).await.ok()?.unwrap_or_default();
-            let second = self.keys.read_acknowledged(&bucket, &place, &[]).await.ok()?.unwrap_or_default();
+            let first = self.keys.read_acknowledged(&bucket, &key, &writes).await.ok()?.unwrap_or_default();
+            let second = self.keys.read_acknowledged(&bucket, &key, &[]).await.ok()?.unwrap_or_default();
             Some(merge::merge(&first, &second, Kind::Map))
         };
         let record = read.await;
-        (place, record)
+        (key, record)
     }
 
     /// Leaves out the entries whose records cannot be read now, and all behind `bytes_max`. They keep waiting. The second
@@ -55,36 +55,35 @@ impl SinkService {
         entries: Vec<(T, EntryId, Change)>,
         bytes_max: usize,
     ) -> (Vec<(T, Change)>, Vec<T>) {
-        let (mut maps, mut wanted, mut places) =
+        let (mut maps, mut wanted, mut keys) =
             (BTreeMap::new(), Vec::<(Bucket, IndexKey, Vec<Dot>)>::new(), Vec::new());
         for (_, id, change) in &entries {
             let bucket = maps.entry(id.segment.bucket).or_insert_with(|| self.map_of(id.segment.bucket)).as_ref();
-            let place =
-                bucket.and_then(|bucket| Some(IndexKey::new(bucket.id, &Key::new(change.key.0.to_vec()).ok()?)));
-            match (bucket.zip(place.clone()), wanted.iter_mut().find(|(_, known, _)| Some(known) == place.as_ref())) {
+            let key = bucket.and_then(|bucket| Some(IndexKey::new(bucket.id, &Key::new(change.key.0.to_vec()).ok()?)));
+            match (bucket.zip(key.clone()), wanted.iter_mut().find(|(_, known, _)| Some(known) == key.as_ref())) {
                 (_, Some((.., writes))) => writes.push(change.version.dot),
-                (Some((bucket, place)), None) => wanted.push((bucket.clone(), place, vec![change.version.dot])),
+                (Some((bucket, key)), None) => wanted.push((bucket.clone(), key, vec![change.version.dot])),
                 (None, None) => {}
             }
-            places.push(place);
+            keys.push(key);
         }
         let reads: Vec<_> =
-            wanted.into_iter().map(|(bucket, place, writes)| self.read_record(bucket, place, writes)).collect();
+            wanted.into_iter().map(|(bucket, key, writes)| self.read_record(bucket, key, writes)).collect();
         let mut reads =
             pin!(stream::iter(reads).buffer_unordered(AT_ONCE).take_until(tokio::time::sleep(READS_WITHIN)));
         let (mut records, mut bytes) = (BTreeMap::new(), 0);
         while bytes < 4 * bytes_max
-            && let Some((place, record)) = reads.next().await
+            && let Some((key, record)) = reads.next().await
         {
             bytes += record.as_ref().map_or(0, Object::bytes_about);
-            records.insert(place, record);
+            records.insert(key, record);
         }
         let (mut filled, mut bytes) = (Vec::with_capacity(entries.len()), 0);
         let mut unreadable = Vec::new();
-        for ((item, _, mut change), place) in entries.into_iter().zip(places) {
-            if let Some(place) = place {
+        for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
+            if let Some(key) = key {
                 let is_old = time::wall_ms().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
-                match records.get(&place) {
+                match records.get(&key) {
                     Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
                         change.version = map::version(record).unwrap_or(change.version);
                     }

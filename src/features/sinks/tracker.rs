@@ -84,13 +84,13 @@ impl SinkService {
     }
 
     fn scan(&self) -> Result<(), NodeError> {
-        self.keys.wait_for_all_of_it()?;
+        self.keys.wait_for_index()?;
         let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
         for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
             let mut backlog = self.backlog();
-            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |place, object| {
-                if let Some(slot) = Slot::of(log, place.user_key()) {
-                    backlog.stored(slot, object.encode(place).len() as u64 + place.as_bytes().len() as u64);
+            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
+                if let Some(slot) = Slot::of(log, key.user_key()) {
+                    backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
                 }
                 if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
@@ -164,7 +164,7 @@ impl SinkService {
     pub(super) fn learn_changes(&self) {
         let changed = self.backlog().take_changed();
         for segment in changed {
-            match self.store.read(&segment.place()) {
+            match self.store.read(&segment.index_key()) {
                 Ok(stored) => self.backlog.lock().learn(segment, &Progress::of(stored.as_deref())),
                 Err(error) => tracing::debug!(%error, "the progress of a change log cannot be read here"),
             }
@@ -175,7 +175,7 @@ impl SinkService {
     pub(super) async fn read_new(&self) {
         let unread: Vec<Segment> = self.backlog().unread(now_ms()).take(ROUND_SEGMENTS).collect();
         let read = |segment: Segment| async move {
-            let Ok(object) = self.keys.read_place(&segment.place(), None).await else { return false };
+            let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else { return false };
             let written_ms = object.as_ref().and_then(|object| object.top()).map_or(0, |(stamp, _)| stamp.0 >> 16);
             self.backlog.lock().read(segment, &Progress::of(object.as_deref()), written_ms);
             true
@@ -194,7 +194,7 @@ impl SinkService {
 
     pub(super) async fn save_all(&self, unsaved: Vec<(Segment, Progress)>) -> bool {
         let save = |(segment, mut progress): (Segment, Progress)| async move {
-            let stored = self.store.newest(&segment.place()).ok().flatten();
+            let stored = self.store.newest(&segment.index_key()).ok().flatten();
             progress.merge(&Progress::of(stored.as_deref()));
             let replaced = stored.map(|object| object.context.clone()).unwrap_or_default();
             let saved = self.keys.save_progress(segment, &progress, replaced).await;
@@ -242,7 +242,7 @@ impl SinkService {
             // A removal may fail later. The next look then finds what is left.
             self.backlog.lock().look_again(segment);
             for number in done.iter() {
-                let pending = self.store.remove_entry(&EntryId { segment, number }.place())?;
+                let pending = self.store.remove_entry(&EntryId { segment, number }.index_key())?;
                 queued += 1;
                 if queued % REMOVALS_AT_ONCE == 0 {
                     pending.durable_blocking()?;

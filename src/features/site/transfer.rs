@@ -135,7 +135,7 @@ impl SiteService {
         wanted: Wanted,
     ) -> (Wanted, Result<Option<Arc<Object>>, NodeError>) {
         let read = match locate(view, terms, &wanted) {
-            Ok((bucket, place)) => self.keys.read_acknowledged(bucket, &place, &wanted.dots).await,
+            Ok((bucket, key)) => self.keys.read_acknowledged(bucket, &key, &wanted.dots).await,
             Err(error) => Err(error),
         };
         (wanted, read)
@@ -210,16 +210,16 @@ impl SiteService {
         wanted: &Wanted,
         object: Object,
     ) -> Result<Option<Foreign>, NodeError> {
-        let (bucket, place) = locate(view, terms, wanted)?;
+        let (bucket, key) = locate(view, terms, wanted)?;
         if !exchange::is_sound(&object, bucket.definition.kind) {
             return Err(invalid("parcel", "an object is malformed"));
         }
         if object.live(0).next().is_some() {
             self.disk.check_space()?;
         }
-        let partition = place.partition();
+        let partition = key.partition();
         let floor = floors.of(partition, view.assignment(partition).epoch);
-        Ok(floor.filter(|floor| *floor >= self.store.floor(partition)).map(|floor| Foreign { place, object, floor }))
+        Ok(floor.filter(|floor| *floor >= self.store.floor(partition)).map(|floor| Foreign { key, object, floor }))
     }
 
     /// Logs the objects that pass `is_due` for this site's sinks. Returns all for which nothing has failed.
@@ -256,7 +256,7 @@ impl SiteService {
             let change = Change::of_record(wanted.key.clone(), top, Cause::Site, time::wall_ms());
             return self.keys.log_entry(view, bucket.id, change).await;
         }
-        let held = self.keys.read_acknowledged(bucket, &foreign.place, &[]).await?.unwrap_or_default();
+        let held = self.keys.read_acknowledged(bucket, &foreign.key, &[]).await?.unwrap_or_default();
         for change in exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, time::wall_ms()) {
             self.keys.log_entry(view, bucket.id, change).await?;
         }

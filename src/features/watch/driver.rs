@@ -93,8 +93,7 @@ impl Driver {
             };
             let keys = self.watches.keys.clone();
             self.waits.push(Box::pin(async move {
-                let read =
-                    async { keys.read_place(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter).await };
+                let read = async { keys.read_key(&IndexKey::new(bucket, &Key::new(key.0.to_vec())?), reporter).await };
                 let found = read.await;
                 Ended::Read(key, found)
             }));

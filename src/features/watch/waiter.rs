@@ -42,7 +42,7 @@ impl Waiter {
     /// # Errors
     /// Of a read; the bucket is gone.
     pub async fn changed(&mut self, known: Option<&Value>) -> Result<Option<Value>, NodeError> {
-        let (state, place) = (Keys::state_of(known), IndexKey::new(self.watched.bucket, &self.key));
+        let (state, key) = (Keys::state_of(known), IndexKey::new(self.watched.bucket, &self.key));
         let live = known.into_iter().flat_map(|known| known.object.live(known.now_ms));
         let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
         loop {
@@ -52,10 +52,10 @@ impl Waiter {
             let signal = tokio::time::timeout(left, self.read.changed()).await;
             // The driver's read may have begun before this request's own.
             let is_current =
-                |object: &Arc<Object>| self.keys.is_not_older(&place, object, known.map(|known| &*known.object));
+                |object: &Arc<Object>| self.keys.is_not_older(&key, object, known.map(|known| &*known.object));
             let shared = self.read.borrow_and_update().clone();
             let found = match (&signal, shared) {
-                (Ok(Ok(())), Some(object)) if is_current(&object) => Some(self.keys.value_of(&place, object)),
+                (Ok(Ok(())), Some(object)) if is_current(&object) => Some(self.keys.value_of(&key, object)),
                 (Ok(Ok(())), None) if state.is_empty() => None,
                 _ => self.keys.get_watched(&self.bucket, &self.key).await?,
             };

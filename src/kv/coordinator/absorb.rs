@@ -21,7 +21,7 @@ use ringfort_store::partition::StoreError;
 const MESSAGE_BYTES: usize = 128 * 1024;
 
 pub struct Foreign {
-    pub place: IndexKey,
+    pub key: IndexKey,
     pub object: Object,
     /// This cluster's floor before the other one read the object.
     pub floor: u64,
@@ -31,7 +31,7 @@ impl Keys {
     /// Whether each object is durable on a quorum. One that is not met a purge or a new layout, and must be read again.
     /// An error says that too few owners take it.
     pub async fn absorb(&self, view: &View, all: &[Foreign]) -> Vec<Result<bool, NodeError>> {
-        let rules: Vec<_> = all.iter().map(|one| write_rules(view, &one.place, None).unwrap_or_default()).collect();
+        let rules: Vec<_> = all.iter().map(|one| write_rules(view, &one.key, None).unwrap_or_default()).collect();
         let mut shares: BTreeMap<NodeId, Vec<(usize, &Foreign)>> = BTreeMap::new();
         for (share, rules) in all.iter().enumerate().zip(&rules) {
             owners_of(rules).into_iter().for_each(|owner| shares.entry(owner).or_default().push(share));
@@ -43,7 +43,7 @@ impl Keys {
         for ((owner, share), merged) in shares.iter().zip(others).chain([((&self.me(), &mine), here)]) {
             for ((at, one), merged) in share.iter().zip(merged) {
                 if let Merged::BelowFloor(floor) = merged {
-                    self.0.store.raise_floor(one.place.partition(), floor);
+                    self.0.store.raise_floor(one.key.partition(), floor);
                 }
                 answers.entry(*at).or_default().push((*owner, merged));
             }
@@ -54,9 +54,9 @@ impl Keys {
                 answers.remove(&at).into_iter().flatten().partition(|(_, merged)| matches!(merged, Merged::Held(_)));
             let held: Vec<NodeId> = held.into_iter().map(|(owner, _)| owner).collect();
             for (owner, _) in missed.iter().filter(|(owner, _)| *owner != self.me() && !held.is_empty()) {
-                self.0.cluster.missed(*owner, &one.place);
+                self.0.cluster.missed(*owner, &one.key);
             }
-            let has_moved = now.assignment(one.place.partition()).epoch != view.assignment(one.place.partition()).epoch;
+            let has_moved = now.assignment(one.key.partition()).epoch != view.assignment(one.key.partition()).epoch;
             let unmet = rules.iter().find(|rule| !rule.is_met(&held, 0));
             let is_refused = !has_moved && missed.iter().all(|(_, why)| *why == Merged::Refused);
             outcomes.push(match unmet {
@@ -68,10 +68,10 @@ impl Keys {
     }
 
     async fn absorb_here(&self, view: &View, share: &[(usize, &Foreign)]) -> Vec<Merged> {
-        let start = |(_, Foreign { place, object, floor }): &(usize, &Foreign)| {
-            let known = view.bucket(place.bucket()).filter(|_| self.0.cluster.is_serving()).ok_or(Merged::Refused)?;
-            match self.0.store.merge(place, object, known.kind, *floor) {
-                Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.0.store.floor(place.partition()))),
+        let start = |(_, Foreign { key, object, floor }): &(usize, &Foreign)| {
+            let known = view.bucket(key.bucket()).filter(|_| self.0.cluster.is_serving()).ok_or(Merged::Refused)?;
+            match self.0.store.merge(key, object, known.kind, *floor) {
+                Err(StoreError::BelowFloor) => Err(Merged::BelowFloor(self.0.store.floor(key.partition()))),
                 merged => merged.map_err(|_refused| Merged::Refused),
             }
         };
@@ -89,9 +89,9 @@ impl Keys {
 
     async fn absorb_at(&self, view: &View, owner: NodeId, share: &[(usize, &Foreign)]) -> Vec<Merged> {
         let (mut messages, mut bytes) = (Vec::<Vec<Merge>>::new(), 0);
-        for (_, Foreign { place, object, floor }) in share {
-            let epoch = view.assignment(place.partition()).epoch;
-            let merge = Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor: *floor };
+        for (_, Foreign { key, object, floor }) in share {
+            let epoch = view.assignment(key.partition()).epoch;
+            let merge = Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor: *floor };
             bytes += merge.bytes_about();
             if let Some(last) = messages.last_mut().filter(|_| bytes <= MESSAGE_BYTES) {
                 last.push(merge);

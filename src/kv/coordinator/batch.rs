@@ -109,7 +109,7 @@ impl Batch {
     fn send(&self, Message { to, merges, writes, .. }: Message) {
         let count = merges.len();
         let (epoch, floor, request) = match <[Merge; 1]>::try_from(merges) {
-            Ok([Merge { place, object, epoch, floor }]) => (epoch, floor, Request::Merge { place, object, round: 0 }),
+            Ok([Merge { key, object, epoch, floor }]) => (epoch, floor, Request::Merge { key, object, round: 0 }),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
         let (steady_ms, left_ms, stamp) = (now_ms(), time::millis(ANSWER_BUDGET), self.kv.0.cluster.stamp());
@@ -190,9 +190,9 @@ mod tests {
 
     /// The writes in each message, where a message has room for so many merges.
     fn packed(room: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {
-        let place = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
+        let key = IndexKey::new(BucketId(1), &Key::new(vec![b'k']).unwrap());
         let merge =
-            Merge { place: WireKey::from(&place), object: Sealed::of(&place, &Object::default()), epoch: 1, floor: 0 };
+            Merge { key: WireKey::from(&key), object: Sealed::of(&key, &Object::default()), epoch: 1, floor: 0 };
         let mut messages = Vec::new();
         for (at, to) in owners.iter().enumerate() {
             pack(

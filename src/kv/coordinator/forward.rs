@@ -41,9 +41,9 @@ impl Keys {
     }
 
     async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
-        let place = &wanted.place;
-        let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
-        let owners = self.0.cluster.nearest(view.assignment(place.partition()).write_owners(known.numbers).collect());
+        let key = &wanted.key;
+        let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
+        let owners = self.0.cluster.nearest(view.assignment(key.partition()).write_owners(known.numbers).collect());
         let forwarding = self.0.cluster.begin_forward();
         let core = Forward::new(owners, now_ms(), wanted.deadline_ms);
         let core = if known.kind == Kind::Map { core.once() } else { core };
@@ -130,10 +130,10 @@ impl Run<'_> {
     }
 
     fn ask(&self, to: NodeId) {
-        let WriteRequest { place, update, w, deadline_ms, .. } = self.wanted;
+        let WriteRequest { key, update, w, deadline_ms, .. } = self.wanted;
         let forwarded = Forwarded {
             job: self.forwarding.job,
-            place: WireKey::from(place),
+            key: WireKey::from(key),
             action: update.action.clone(),
             basis: update.basis.clone(),
             condition: update.condition.clone(),
@@ -142,7 +142,7 @@ impl Run<'_> {
             w: *w,
         };
         let left_ms = deadline_ms.saturating_sub(now_ms());
-        let body = self.kv.question(self.view, place.partition(), left_ms, Request::Forward(Box::new(forwarded)));
+        let body = self.kv.question(self.view, key.partition(), left_ms, Request::Forward(Box::new(forwarded)));
         let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         self.waits.push(Box::pin(async move {
             let heard = match answer.await {

@@ -39,11 +39,11 @@ impl Keys {
     /// [`NodeError::TooFewOwners`] and others.
     pub(crate) async fn read_object(
         &self,
-        place: &IndexKey,
+        key: &IndexKey,
         level: Level,
         deadline_ms: u64,
     ) -> Result<Option<Arc<Object>>, NodeError> {
-        let mut run = Run::begin(self.clone(), place.clone(), level, deadline_ms)?;
+        let mut run = Run::begin(self.clone(), key.clone(), level, deadline_ms)?;
         let answer = run.answer().await?;
         if run.core.poll_timeout().is_some() {
             worker::spawn("read repair", run.repair());
@@ -59,24 +59,23 @@ impl Keys {
     ///
     /// # Errors
     /// [`NodeError::TooFewOwners`] and others.
-    pub(crate) async fn read_one(&self, place: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(crate) async fn read_one(&self, key: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
-        let known = view.bucket(place.bucket()).ok_or_else(|| bucket_gone(place))?;
-        let assignment = view.assignment(place.partition());
+        let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
+        let assignment = view.assignment(key.partition());
         for owner in self.0.cluster.nearest(rule(assignment.reads(known.numbers)).owners) {
             if owner == self.me() {
-                match self.0.store.read(place) {
+                match self.0.store.read(key) {
                     Ok(found) if self.0.cluster.is_serving() => return Ok(found),
                     Ok(_) | Err(_) => continue,
                 }
             }
             let left_ms = deadline_ms.saturating_sub(now_ms());
-            let body =
-                self.question(&view, place.partition(), left_ms, Request::Object { place: WireKey::from(place) });
+            let body = self.question(&view, key.partition(), left_ms, Request::Object { key: WireKey::from(key) });
             let Ok(answer) = self.0.cluster.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
             let Response::Object(held) = answer.response else { continue };
             let Some(sealed) = held else { return Ok(None) };
-            if let Ok(object) = sealed.open(place) {
+            if let Ok(object) = sealed.open(key) {
                 return Ok(Some(Arc::new(object)));
             }
         }
@@ -92,7 +91,7 @@ enum OwnerAnswer {
 
 struct Run {
     kv: Keys,
-    place: IndexKey,
+    key: IndexKey,
     level: Level,
     deadline_ms: u64,
     known: Known,
@@ -108,9 +107,9 @@ struct Run {
     timer: Timer,
 }
 
-fn core_of(kv: &Keys, view: &View, place: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
-    let known = view.bucket(place.bucket())?;
-    let assignment = view.assignment(place.partition());
+fn core_of(kv: &Keys, view: &View, key: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
+    let known = view.bucket(key.bucket())?;
+    let assignment = view.assignment(key.partition());
     let mut read = rule(assignment.reads(known.numbers));
     let now_ms = now_ms();
     let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
@@ -125,14 +124,13 @@ fn core_of(kv: &Keys, view: &View, place: &IndexKey, level: Level, deadline_ms: 
 }
 
 impl Run {
-    fn begin(kv: Keys, place: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
+    fn begin(kv: Keys, key: IndexKey, level: Level, deadline_ms: u64) -> Result<Self, NodeError> {
         let view = kv.view();
-        let (known, fanout, core) =
-            core_of(&kv, &view, &place, level, deadline_ms).ok_or_else(|| bucket_gone(&place))?;
-        let (waits, floor) = (FuturesUnordered::new(), kv.0.store.floor(place.partition()));
+        let (known, fanout, core) = core_of(&kv, &view, &key, level, deadline_ms).ok_or_else(|| bucket_gone(&key))?;
+        let (waits, floor) = (FuturesUnordered::new(), kv.0.store.floor(key.partition()));
         Ok(Self {
             kv,
-            place,
+            key,
             level,
             deadline_ms,
             known,
@@ -182,7 +180,7 @@ impl Run {
 
     async fn begin_again(&mut self) -> Result<(), NodeError> {
         self.kv.0.control.reach(self.ahead, self.deadline_ms).await;
-        let fresh = Self::begin(self.kv.clone(), self.place.clone(), self.level, self.deadline_ms)?;
+        let fresh = Self::begin(self.kv.clone(), self.key.clone(), self.level, self.deadline_ms)?;
         *self = fresh;
         Ok(())
     }
@@ -210,7 +208,7 @@ impl Run {
         if self.is_me(to) {
             return self.look_here(to, read::Input::Object);
         }
-        self.ask(to, Request::Object { place: WireKey::from(&self.place) });
+        self.ask(to, Request::Object { key: WireKey::from(&self.key) });
     }
 
     fn ask_digest(&mut self, to: NodeId) {
@@ -218,15 +216,15 @@ impl Run {
             let digest = |object: Option<Arc<Object>>| object.map(|object| object.context.clone());
             return self.look_here(to, |object| read::Input::Digest(digest(object)));
         }
-        self.ask(to, Request::Digest { place: WireKey::from(&self.place) });
+        self.ask(to, Request::Digest { key: WireKey::from(&self.key) });
     }
 
     fn write_back(&mut self, to: NodeId, object: &Object, round: u32) {
         if self.is_me(to) {
             return self.merge_here(to, object, round);
         }
-        let object = Sealed::of(&self.place, object);
-        self.ask(to, Request::Merge { place: WireKey::from(&self.place), object, round });
+        let object = Sealed::of(&self.key, object);
+        self.ask(to, Request::Merge { key: WireKey::from(&self.key), object, round });
     }
 
     fn is_me(&self, node: NodeId) -> bool {
@@ -234,12 +232,12 @@ impl Run {
     }
 
     fn look_here(&mut self, me: NodeId, say: impl FnOnce(Option<Arc<Object>>) -> read::Input) {
-        let (now, partition) = (self.kv.view(), self.place.partition());
+        let (now, partition) = (self.kv.view(), self.key.partition());
         let input = if now.assignment(partition).epoch != self.view.assignment(partition).epoch {
             read::Input::Stale
         } else if self.kv.0.cluster.is_serving() {
             // A damaged object is not served; others have it.
-            self.kv.0.store.read(&self.place).map_or(read::Input::Refused, say)
+            self.kv.0.store.read(&self.key).map_or(read::Input::Refused, say)
         } else {
             read::Input::Refused
         };
@@ -247,8 +245,8 @@ impl Run {
     }
 
     fn merge_here(&mut self, me: NodeId, object: &Object, round: u32) {
-        let merged = self.kv.0.store.merge(&self.place, object, self.known.kind, self.floor);
-        let (kv, partition) = (self.kv.clone(), self.place.partition());
+        let merged = self.kv.0.store.merge(&self.key, object, self.known.kind, self.floor);
+        let (kv, partition) = (self.kv.clone(), self.key.partition());
         let epoch = self.view.assignment(partition).epoch;
         self.waits.push(Box::pin(async move {
             let durable = match merged {
@@ -268,16 +266,16 @@ impl Run {
 
     fn ask(&mut self, to: NodeId, request: Request) {
         let left_ms = self.deadline_ms.saturating_sub(now_ms());
-        let body = self.kv.0.cluster.question_at(&self.view, self.place.partition(), self.floor, left_ms, request);
+        let body = self.kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
         let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        let (place, kv) = (self.place.clone(), self.kv.clone());
+        let (key, kv) = (self.key.clone(), self.kv.clone());
         self.waits.push(Box::pin(async move {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
             let input = match answer.response {
                 Response::Held { round, .. } => read::Input::Held { round },
                 Response::Digest(context) => read::Input::Digest(context),
                 Response::Object(None) => read::Input::Object(None),
-                Response::Object(Some(sealed)) => match sealed.open(&place) {
+                Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
                         object.rebase(answer.steady_ms, now_ms());
                         read::Input::Object(Some(Arc::new(object)))
@@ -287,7 +285,7 @@ impl Run {
                 Response::Refused(Why::Stale) => return OwnerAnswer::Stale(to, answer.view),
                 Response::Refused(Why::BelowFloor) => {
                     // Read once more, from the same rules.
-                    kv.0.store.raise_floor(place.partition(), answer.floor);
+                    kv.0.store.raise_floor(key.partition(), answer.floor);
                     return OwnerAnswer::Stale(to, answer.view);
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,

@@ -37,12 +37,12 @@ impl Keys {
 
     /// Mints the version and starts to replicate it. This node must hold what the write replaces.
     pub(crate) fn start_write(&self, wanted: WriteRequest) -> Result<PendingWrite, NodeError> {
-        let (view, floor) = (self.view(), self.0.store.floor(wanted.place.partition()));
-        let Minted { version, pending } = self.mint(&view, &wanted.place, &wanted.update, Rule::Always)?;
+        let (view, floor) = (self.view(), self.0.store.floor(wanted.key.partition()));
+        let Minted { version, pending } = self.mint(&view, &wanted.key, &wanted.update, Rule::Always)?;
         let version = version.ok_or(NodeError::Unknown)?;
         let (tell, told) = oneshot::channel();
         if version.is_repeat
-            && let Some(done) = self.0.answered.find((wanted.place.bucket(), wanted.update.op))
+            && let Some(done) = self.0.answered.find((wanted.key.bucket(), wanted.update.op))
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
@@ -56,10 +56,10 @@ impl Keys {
     /// operation was done before is only known for certain with the others. And a condition is judged by what enough owners
     /// hold.
     async fn bring_what_was_seen(&self, wanted: &WriteRequest) -> Result<(), NodeError> {
-        let (place, update) = (&wanted.place, &wanted.update);
+        let (key, update) = (&wanted.key, &wanted.update);
         let (misses_seen, names_nothing) = match &update.basis {
             Basis::Read(Some(seen)) => {
-                let here = self.0.store.newest(place)?;
+                let here = self.0.store.newest(key)?;
                 (here.is_none_or(|here| !here.context.includes(seen)), false)
             }
             Basis::Read(None) | Basis::Current => (false, true),
@@ -75,23 +75,23 @@ impl Keys {
         }
         // Where a write to a map needs as many owners as a read, a minority refuses it here, before it has any effect.
         let numbers =
-            self.view().bucket(place.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
+            self.view().bucket(key.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
         let (is_needed, deadline_ms) = match numbers {
             None => (is_needed, wanted.deadline_ms),
             Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline_ms),
-            Some(_) if self.lacks_read_quorum(place) => return Ok(()),
+            Some(_) if self.lacks_read_quorum(key) => return Ok(()),
             Some(_) => (false, now_ms() + OPTIONAL_QUORUM_MS),
         };
         loop {
-            let floor = self.0.store.floor(place.partition());
-            let found = match Box::pin(self.read_object(place, Level::default(), deadline_ms)).await {
+            let floor = self.0.store.floor(key.partition());
+            let found = match Box::pin(self.read_object(key, Level::default(), deadline_ms)).await {
                 // A bucket may need fewer owners for a write than for a read. What is not known here stays beside the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
                 Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
                 found => found?,
             };
             let Some(object) = found else { return Ok(()) };
-            match self.0.store.merge(place, &object, wanted.update.kind, floor) {
+            match self.0.store.merge(key, &object, wanted.update.kind, floor) {
                 // It was purged meanwhile, perhaps.
                 Err(StoreError::BelowFloor) => {}
                 merged => return Ok(merged.map(|_durable_with_the_write| ())?),
@@ -174,7 +174,7 @@ impl Run {
         pending: Option<Pending>,
         tell: oneshot::Sender<Result<Done, NodeError>>,
     ) -> Result<Self, NodeError> {
-        let rules = write_rules(&view, &wanted.place, wanted.w).ok_or_else(|| bucket_gone(&wanted.place))?;
+        let rules = write_rules(&view, &wanted.key, wanted.w).ok_or_else(|| bucket_gone(&wanted.key))?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let (me, deadline_ms) = (kv.me(), wanted.deadline_ms);
         let core = Write::new(me, rules, Arc::clone(&version.object), wins, now_ms(), deadline_ms);
@@ -213,7 +213,7 @@ impl Run {
                     (from, write::Input::Stale)
                 }
                 Some(Merged::BelowFloor(floor)) => {
-                    kv.0.store.raise_floor(self.wanted.place.partition(), floor);
+                    kv.0.store.raise_floor(self.wanted.key.partition(), floor);
                     self.again = Some(from);
                     return;
                 }
@@ -227,12 +227,12 @@ impl Run {
     }
 
     fn is_durable_here(&self, kv: &Keys) -> bool {
-        kv.0.store.read(&self.wanted.place).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
+        kv.0.store.read(&self.wanted.key).ok().flatten().is_some_and(|object| object.context.covers(self.version.dot))
     }
 
     /// The one whose rules are counted.
     fn epoch(&self) -> u64 {
-        self.view.assignment(self.wanted.place.partition()).epoch
+        self.view.assignment(self.wanted.key.partition()).epoch
     }
 
     /// Performs the core's effects, and passes on those that wait for something.
@@ -267,8 +267,8 @@ impl Run {
                     continue;
                 }
                 write::Effect::Hint { to } => {
-                    self.version.entry.iter().for_each(|entry| kv.0.cluster.missed(to, &entry.place));
-                    kv.0.cluster.missed(to, &self.wanted.place);
+                    self.version.entry.iter().for_each(|entry| kv.0.cluster.missed(to, &entry.key));
+                    kv.0.cluster.missed(to, &self.wanted.key);
                 }
                 write::Effect::Remint { above } => self.remint(kv, above),
                 write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
@@ -280,10 +280,9 @@ impl Run {
 
     fn send(&self, to: Owners, object: &Object, round: u32) -> Step {
         let (epoch, floor) = (self.epoch(), self.floor);
-        let merge =
-            |place, object| Merge { place: WireKey::from(place), object: Sealed::of(place, object), epoch, floor };
-        let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.place, &entry.object)));
-        Step::Send { to, merge: merge(&self.wanted.place, object), entry, round }
+        let merge = |key, object| Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor };
+        let entry = self.version.entry.as_ref().map(|entry| Box::new(merge(&entry.key, &entry.object)));
+        Step::Send { to, merge: merge(&self.wanted.key, object), entry, round }
     }
 
     fn answer(&mut self, kv: &Keys, answer: write::Answer) {
@@ -292,7 +291,7 @@ impl Run {
                 let (update, context) = (&self.wanted.update, self.version.context.clone());
                 let done = Done { context, stamp: self.version.stamp, acked_by };
                 if update.keyed && update.kind == Kind::Lww && self.tell.is_some() {
-                    kv.0.answered.keep((self.wanted.place.bucket(), update.op), done.clone());
+                    kv.0.answered.keep((self.wanted.key.bucket(), update.op), done.clone());
                 }
                 Ok(done)
             }
@@ -306,9 +305,9 @@ impl Run {
     /// What stands here now, with this write in it, or what came after it; and the floor before it was read. None where the
     /// own journal has refused the write.
     fn read_again(&mut self, kv: &Keys) -> Option<Arc<Object>> {
-        let (store, place) = (&kv.0.store, &self.wanted.place);
-        self.floor = store.floor(place.partition());
-        let newest = store.newest(place).ok().flatten();
+        let (store, key) = (&kv.0.store, &self.wanted.key);
+        self.floor = store.floor(key.partition());
+        let newest = store.newest(key).ok().flatten();
         newest.filter(|object| object.context.covers(self.version.dot))
     }
 
@@ -319,13 +318,13 @@ impl Run {
             || pulse::standstills() != self.pauses
             || now_ms() >= self.wanted.deadline_ms;
         // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
-        let owns = kv.owns(&self.wanted.place);
-        let WriteRequest { place, update, .. } = &self.wanted;
-        let floor = kv.0.store.floor(place.partition());
+        let owns = kv.owns(&self.wanted.key);
+        let WriteRequest { key, update, .. } = &self.wanted;
+        let floor = kv.0.store.floor(key.partition());
         let rule = Rule::Above { stamp: above, repeats: self.version.is_repeat.then_some(self.version.dot) };
         if !given_up
             && owns
-            && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, place, update, rule)
+            && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, key, update, rule)
         {
             self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), now_ms());
             (self.version, self.floor) = (version, floor);
@@ -337,8 +336,8 @@ impl Run {
 
     /// The sinks may have changed with the epoch. The copy of a new sink may miss this write, so its entry must name that sink.
     fn fit_entry(&mut self, kv: &Keys) {
-        let WriteRequest { place, update, .. } = &self.wanted;
-        let to = self.view.log_of(place.bucket());
+        let WriteRequest { key, update, .. } = &self.wanted;
+        let to = self.view.log_of(key.bucket());
         if self.is_answered() || to == self.version.entry.as_ref().map(|entry| entry.to) {
             return;
         }
@@ -346,7 +345,7 @@ impl Run {
         let Some(to) = to else { return };
         self.core.await_own_journal();
         self.syncs += 1;
-        match kv.log_again(to, place, update, &mut self.version) {
+        match kv.log_again(to, key, update, &mut self.version) {
             Ok(pending) => self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs }),
             Err(_) => self.answer(kv, write::Answer::Unknown { acked_by: Vec::new() }),
         }
@@ -354,8 +353,8 @@ impl Run {
 
     /// Begins again under the rules of a newer epoch. No effect may be waiting: it would go out with the new epoch and floor.
     pub(super) fn refresh(&mut self, kv: &Keys, view: &Arc<View>) {
-        if view.assignment(self.wanted.place.partition()).epoch != self.epoch()
-            && let Some(rules) = write_rules(view, &self.wanted.place, self.wanted.w)
+        if view.assignment(self.wanted.key.partition()).epoch != self.epoch()
+            && let Some(rules) = write_rules(view, &self.wanted.key, self.wanted.w)
         {
             self.view = Arc::clone(view);
             self.fit_entry(kv);

@@ -134,7 +134,7 @@ impl Here {
             return;
         }
         self.opened = true;
-        if let Err(why) = self.kv.wait_for_all_of_it() {
+        if let Err(why) = self.kv.wait_for_index() {
             (self.lost, self.why) = (self.part.partitions, Some(why));
             return;
         }
@@ -152,8 +152,8 @@ impl Here {
             if is_complete {
                 return Some(brief);
             }
-            match self.kv.0.store.read(&brief.place) {
-                Ok(Some(object)) => return Some(Entry::whole(brief.place, object.as_ref().clone())),
+            match self.kv.0.store.read(&brief.key) {
+                Ok(Some(object)) => return Some(Entry::whole(brief.key, object.as_ref().clone())),
                 // Given up: the partition has moved, which is noticed behind this.
                 Ok(None) => {}
                 Err(why) => {
@@ -193,8 +193,8 @@ impl Source {
         *more = false;
         let (last, prefix) = (after.clone(), part.range.prefix.as_slice());
         let share = AHEAD_BYTES / (chunk * part.partitions.len()).max(1);
-        let mut visit = |place: &IndexKey, object: Object| {
-            let key = place.user_key();
+        let mut visit = |index_key: &IndexKey, object: Object| {
+            let key = index_key.user_key();
             if !key.starts_with(prefix) {
                 return ControlFlow::Break(());
             }
@@ -204,9 +204,9 @@ impl Source {
             }
             *after = key.to_vec();
             ready.push_back(if part.depth == Depth::Whole && object.bytes_about() <= share {
-                (Entry::whole(place.clone(), object), true)
+                (Entry::whole(index_key.clone(), object), true)
             } else {
-                (Entry::brief(place.clone(), object, part.kind), part.depth == Depth::Brief)
+                (Entry::brief(index_key.clone(), object, part.kind), part.depth == Depth::Brief)
             });
             ControlFlow::Continue(())
         };

@@ -105,11 +105,11 @@ impl Joined {
         let first =
             keys.reduce(|one, other| if self.way.is_before(other, one) { other } else { one }).map(<[u8]>::to_vec);
         let parts = [&mut self.main, strong].map(|side| side.take(first.as_deref()?));
-        let Some(place): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.place) else {
+        let Some(key): Option<&IndexKey> = parts.iter().flatten().next().map(|entry| &entry.key) else {
             return Ready::End;
         };
         let [merged, strong] = parts.each_ref().map(|part| part.as_ref().map(|entry| &entry.object));
-        Ready::Entry(Box::new(Entry::whole(place.clone(), map::joined(merged, strong, names, time::wall_ms()))))
+        Ready::Entry(Box::new(Entry::whole(key.clone(), map::joined(merged, strong, names, time::wall_ms()))))
     }
 
     pub(crate) fn widen(&mut self) {

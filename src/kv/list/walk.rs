@@ -180,17 +180,17 @@ impl Walk {
         let mut entries = Vec::new();
         while let Step::Entry(mut entry) = run.merging.step() {
             // While a partition moves, a value needs a majority of both its lists, and a list asks only one.
-            entry.is_doubtful |= run.view.assignment(entry.place.partition()).next.is_some();
+            entry.is_doubtful |= run.view.assignment(entry.key.partition()).next.is_some();
             entries.push(*entry);
         }
         let mut doubtful: Vec<&mut Entry> = entries.iter_mut().filter(|entry| entry.is_doubtful).collect();
         for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
-            let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.place))).await?;
+            let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.key))).await?;
             for (entry, object) in some.iter_mut().zip(found) {
-                let (place, object) = (entry.place.clone(), object.map(Arc::unwrap_or_clone).unwrap_or_default());
+                let (key, object) = (entry.key.clone(), object.map(Arc::unwrap_or_clone).unwrap_or_default());
                 **entry = match self.depth {
-                    Depth::Brief => Entry::brief(place, object, run.kind),
-                    Depth::Whole => Entry::whole(place, object),
+                    Depth::Brief => Entry::brief(key, object, run.kind),
+                    Depth::Whole => Entry::whole(key, object),
                 };
             }
         }

@@ -37,10 +37,10 @@ impl Acceptor {
     }
 
     /// The durable cell, if this node may answer in that epoch.
-    pub(super) fn look_here(&self, place: &IndexKey, epoch: u64) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(super) fn look_here(&self, key: &IndexKey, epoch: u64) -> Result<Option<Arc<Object>>, NodeError> {
         let was_serving = self.cluster.is_serving();
-        let held = self.store.read(place)?;
-        let is_late = self.control.view().assignment(place.partition()).is_too_late(epoch);
+        let held = self.store.read(key)?;
+        let is_late = self.control.view().assignment(key.partition()).is_too_late(epoch);
         if is_late || !was_serving || !self.cluster.is_serving() { Err(NodeError::Busy) } else { Ok(held) }
     }
 
@@ -74,15 +74,15 @@ impl Acceptor {
         votes.into_iter().map(end).collect()
     }
 
-    fn vote(&self, view: &View, Question { place, epoch, floor, step }: Question) -> Result<Vote, Answer> {
-        let place = place.get().ok_or(Answer::Failed)?;
-        let partition = place.partition();
+    fn vote(&self, view: &View, Question { key, epoch, floor, step }: Question) -> Result<Vote, Answer> {
+        let key = key.get().ok_or(Answer::Failed)?;
+        let partition = key.partition();
         if view.assignment(partition).is_over(epoch) {
             return Err(Answer::Outdated { floor: 0 });
         }
-        view.bucket(place.bucket()).filter(|known| known.kind.is_strong()).ok_or(Answer::Failed)?;
+        view.bucket(key.bucket()).filter(|known| known.kind.is_strong()).ok_or(Answer::Failed)?;
         let voted = match step {
-            Step::Look { known } => self.store.read(&place).map(|held| {
+            Step::Look { known } => self.store.read(&key).map(|held| {
                 let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
                 (
                     None,
@@ -90,7 +90,7 @@ impl Acceptor {
                 )
             }),
             Step::Prepare { ballot, known } => {
-                self.store.vote(&place, floor, |held, next| match cell::promise(held, ballot, next.above) {
+                self.store.vote(&key, floor, |held, next| match cell::promise(held, ballot, next.above) {
                     Ok(object) => {
                         let is_known = known == Some(cell::ballots(Some(&object)).1);
                         let answer =
@@ -100,7 +100,7 @@ impl Acceptor {
                     Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
                 })
             }
-            Step::Accept(proposal) => self.store.vote(&place, floor, |held, _| match cell::accept(held, &proposal) {
+            Step::Accept(proposal) => self.store.vote(&key, floor, |held, _| match cell::accept(held, &proposal) {
                 Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),
                 Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
             }),

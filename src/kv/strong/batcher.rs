@@ -122,9 +122,9 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
             let heard = hear(answers.next(), letter, view, steady_ms);
             if from != me
                 && matches!((&letter.question.step, &heard), (Step::Accept(_), Heard::Failed | Heard::Silent))
-                && let Some(place) = letter.question.place.get()
+                && let Some(key) = letter.question.key.get()
             {
-                acceptor.cluster.missed(from, &place);
+                acceptor.cluster.missed(from, &key);
             }
             let _ended_or_full = letter.back.try_send(Mail::Reply(Reply { from, ballot: letter.ballot, heard }));
         }

@@ -76,7 +76,7 @@ struct Basis {
 
 struct Queue {
     strong: Arc<Strong>,
-    place: IndexKey,
+    key: IndexKey,
     core: Proposer<Ticket>,
     mailbox: mpsc::Receiver<Mail>,
     back: mpsc::Sender<Mail>,
@@ -95,9 +95,9 @@ struct Queue {
 }
 
 /// Adds a request to the queue of its key, and starts that queue if there is none.
-pub(super) fn push(strong: &Arc<Strong>, place: &IndexKey, push: Push) {
+pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
     let (mut queues, mut mail) = (strong.queues.lock(), Mail::Push(Box::new(push)));
-    if let Some(queue) = queues.get(place) {
+    if let Some(queue) = queues.get(key) {
         match queue.try_send(mail) {
             Err(TrySendError::Closed(returned)) => mail = returned,
             Err(TrySendError::Full(Mail::Push(push))) => return push.refuse(),
@@ -106,13 +106,13 @@ pub(super) fn push(strong: &Arc<Strong>, place: &IndexKey, push: Push) {
     }
     let (back, mailbox) = mpsc::channel(WAITING_MAX);
     let _receiver_is_here = back.try_send(mail);
-    queues.insert(place.clone(), back.clone());
+    queues.insert(key.clone(), back.clone());
     drop(queues);
     let (core, basis, failing) = Default::default();
-    let (strong, place) = (Arc::clone(strong), place.clone());
+    let (strong, key) = (Arc::clone(strong), key.clone());
     let queue = Queue {
         strong,
-        place,
+        key,
         core,
         mailbox,
         back,
@@ -150,7 +150,7 @@ impl Queue {
                         .await;
                 }
                 if self.start().is_none() {
-                    self.strong.queues.lock().remove(&self.place);
+                    self.strong.queues.lock().remove(&self.key);
                     return;
                 }
                 continue;
@@ -168,7 +168,7 @@ impl Queue {
         let mut queues = self.strong.queues.lock();
         let is_idle = self.mailbox.is_empty();
         if is_idle {
-            queues.remove(&self.place);
+            queues.remove(&self.key);
         }
         is_idle
     }
@@ -182,7 +182,7 @@ impl Queue {
                 self.writes += usize::from(ticket.writes);
                 // A request that comes back from a silent owner gets the time for some tries here.
                 let deadline_ms = (ticket.began_ms + NO_MAJORITY_MS).max(now_ms() + CHECK_EVERY_MS);
-                if !stays && self.strong.is_contended(&self.place) {
+                if !stays && self.strong.is_contended(&self.key) {
                     self.hand_over(ticket, request, deadline_ms);
                 } else {
                     self.core.push(ticket, request, deadline_ms, stays);
@@ -208,7 +208,7 @@ impl Queue {
             }
             Heard::Outdated { view, floor } => {
                 self.ahead = self.ahead.max(view);
-                self.strong.store.raise_floor(self.place.partition(), floor);
+                self.strong.store.raise_floor(self.key.partition(), floor);
                 Input::Outdated
             }
             Heard::Silent => Input::Failed,
@@ -225,7 +225,7 @@ impl Queue {
         if self.core.poll_timeout().is_none_or(|until_ms| now_ms < until_ms) {
             return;
         }
-        if self.strong.reaches_majority(&self.place, &self.failing) {
+        if self.strong.reaches_majority(&self.key, &self.failing) {
             let later = |it: &Ticket| {
                 if it.tell.is_closed() { 0 } else { (now_ms + CHECK_EVERY_MS).min(it.began_ms + SLOW_MAJORITY_MS) }
             };
@@ -239,9 +239,9 @@ impl Queue {
     /// None if the bucket is gone.
     fn start(&mut self) -> Option<()> {
         let Strong { store, control, dots, counts, .. } = &*self.strong;
-        let ((rules, epoch), partition) = (rules_of(&control.view(), &self.place)?, self.place.partition());
+        let ((rules, epoch), partition) = (rules_of(&control.view(), &self.key)?, self.key.partition());
         let floor = store.floor(partition);
-        let own = store.newest(&self.place).ok().flatten();
+        let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
         let start = Start {
             rules,
@@ -274,7 +274,7 @@ impl Queue {
                     self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)))
                 }
                 Effect::HandOver { ticket, request, deadline_ms } => {
-                    self.strong.note_rival(&self.place);
+                    self.strong.note_rival(&self.key);
                     self.hand_over(ticket, request, deadline_ms);
                 }
                 Effect::End(ticket, end) => self.end(ticket, end),
@@ -285,7 +285,7 @@ impl Queue {
     fn send(&mut self, to: Owners, ballot: Ballot, step: Step) {
         self.basis.ballot = Some(ballot);
         let Basis { epoch, floor, .. } = self.basis;
-        let question = Question { place: WireKey::from(&self.place), epoch, floor, step };
+        let question = Question { key: WireKey::from(&self.key), epoch, floor, step };
         self.strong.batcher.send(Letter {
             to,
             question,
@@ -296,7 +296,7 @@ impl Queue {
     }
 
     fn hand_over(&mut self, ticket: Ticket, request: Request, deadline_ms: u64) {
-        match self.strong.first_owner(&self.place) {
+        match self.strong.first_owner(&self.key) {
             Some(first) => self.tell(ticket, Ending::HandOver(first, Box::new(request))),
             None => self.core.push(ticket, request, deadline_ms, true),
         }

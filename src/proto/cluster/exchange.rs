@@ -155,21 +155,21 @@ pub enum Effect<P> {
         /// As with [`Effect::AskLeaves`].
         question: u64,
         /// In order.
-        places: Vec<P>,
+        keys: Vec<P>,
     },
     /// Bring these objects and merge them: [`Compare::brought`], when they are durable.
     Bring {
         /// As with [`Effect::AskLeaves`].
         question: u64,
         /// In order.
-        places: Vec<P>,
+        keys: Vec<P>,
     },
     /// Have the other owner merge what stands here now, where that is not what it holds: [`Compare::sent`].
     Send {
         /// As with [`Effect::AskLeaves`].
         question: u64,
         /// With what the other one holds.
-        places: Vec<(P, Option<u64>)>,
+        keys: Vec<(P, Option<u64>)>,
     },
 }
 
@@ -271,9 +271,9 @@ impl<P: Clone + Ord> Compare<P> {
             return;
         }
         let mut page: BTreeMap<P, Pair> =
-            mine.into_iter().map(|(place, mine)| (place, Pair { mine: Some(mine), theirs: None })).collect();
-        for (place, theirs) in theirs {
-            page.entry(place).or_insert(Pair { mine: None, theirs: None }).theirs = Some(theirs);
+            mine.into_iter().map(|(key, mine)| (key, Pair { mine: Some(mine), theirs: None })).collect();
+        for (key, theirs) in theirs {
+            page.entry(key).or_insert(Pair { mine: None, theirs: None }).theirs = Some(theirs);
         }
         self.suspects.extend(page.into_iter().filter(|(_, pair)| pair.mine != pair.theirs));
         self.at_end = last.is_none();
@@ -293,14 +293,14 @@ impl<P: Clone + Ord> Compare<P> {
             return;
         }
         // Where one side has changed meanwhile, what changed it may be on its way to the other.
-        self.suspects.retain(|place, pair| now.get(place) == Some(pair));
+        self.suspects.retain(|key, pair| now.get(key) == Some(pair));
         self.done.differing += self.suspects.len();
-        let there = |(place, pair): (&P, &Pair)| pair.theirs.is_some().then(|| place.clone());
-        let places: Vec<P> = self.suspects.iter().filter_map(there).collect();
-        if places.is_empty() {
+        let there = |(key, pair): (&P, &Pair)| pair.theirs.is_some().then(|| key.clone());
+        let keys: Vec<P> = self.suspects.iter().filter_map(there).collect();
+        if keys.is_empty() {
             self.send(now_ms);
         } else {
-            self.ask(Step::Bring, now_ms, |_, question| Effect::Bring { question, places });
+            self.ask(Step::Bring, now_ms, |_, question| Effect::Bring { question, keys });
         }
     }
 
@@ -313,12 +313,12 @@ impl<P: Clone + Ord> Compare<P> {
     }
 
     fn send(&mut self, now_ms: u64) {
-        let here = |(place, pair): (&P, &Pair)| pair.mine.is_some().then(|| (place.clone(), pair.theirs));
-        let places: Vec<_> = self.suspects.iter().filter_map(here).collect();
-        if places.is_empty() {
+        let here = |(key, pair): (&P, &Pair)| pair.mine.is_some().then(|| (key.clone(), pair.theirs));
+        let keys: Vec<_> = self.suspects.iter().filter_map(here).collect();
+        if keys.is_empty() {
             self.on_with_the_rest(now_ms);
         } else {
-            self.ask(Step::Send, now_ms, |_, question| Effect::Send { question, places });
+            self.ask(Step::Send, now_ms, |_, question| Effect::Send { question, keys });
         }
     }
 
@@ -365,8 +365,8 @@ impl<P: Clone + Ord> Compare<P> {
         }
         match self.step {
             Step::Rest => {
-                let places = self.suspects.keys().cloned().collect();
-                self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain { question, places });
+                let keys = self.suspects.keys().cloned().collect();
+                self.ask(Step::LookAgain, now_ms, |_, question| Effect::LookAgain { question, keys });
             }
             Step::End => {}
             Step::Leaves | Step::Digests | Step::LookAgain | Step::Bring | Step::Send => self.break_off(),

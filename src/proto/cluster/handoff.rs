@@ -54,7 +54,7 @@ pub enum Effect<P> {
         /// As with [`Effect::AskObjects`].
         question: u64,
         /// In order.
-        places: Vec<P>,
+        keys: Vec<P>,
     },
     /// Everything of this source is merged and durable: ask `ring` whether that is enough, and call [`Pull::go_on`] or
     /// stop.
@@ -195,7 +195,7 @@ impl<P: Clone> Pull<P> {
             copying.until_ms = Some(now_ms + PAGE_MS);
             self.question += 1;
             let (from, question) = (copying.from, self.question);
-            self.todo = Some(Effect::AskThese { from, question, places: differing });
+            self.todo = Some(Effect::AskThese { from, question, keys: differing });
         }
     }
 
@@ -306,7 +306,7 @@ mod tests {
         pull.go_on(5);
         assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 3, after: None }));
         pull.digests(3, vec![3, 5], Some(6), true, 6);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, places: vec![3, 5] }));
+        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, keys: vec![3, 5] }));
         pull.objects(4, 2, None, false, 7);
         pull.stored(4, 8);
         pull.stored(4, 9);
@@ -341,7 +341,7 @@ mod tests {
         pull.refused(1, 2);
         assert_eq!(pull.poll_effect(), Some(Effect::AskDigests { from: B, question: 3, after: None }));
         pull.digests(3, vec![2], None, false, 3);
-        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, places: vec![2] }));
+        assert_eq!(pull.poll_effect(), Some(Effect::AskThese { from: B, question: 4, keys: vec![2] }));
         pull.objects(4, 1, None, false, 3);
         pull.stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");

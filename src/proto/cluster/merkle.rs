@@ -25,15 +25,15 @@ pub struct Leaves([u64; LEAVES / 64]);
 
 /// The leaf of a place.
 #[must_use]
-pub fn leaf_of(place: &[u8]) -> u8 {
+pub fn leaf_of(key: &[u8]) -> u8 {
     // Another seed than the ring's hash, which is the same for all places of a partition in its top byte.
-    xxh3::xxh3_64_with_seed(place, 1).to_le_bytes()[0]
+    xxh3::xxh3_64_with_seed(key, 1).to_le_bytes()[0]
 }
 
 /// What one place adds to its leaf and to the root.
 #[must_use]
-pub fn entry(place: &[u8], fingerprint: u64) -> u64 {
-    xxh3::xxh3_64_with_seed(place, fingerprint)
+pub fn entry(key: &[u8], fingerprint: u64) -> u64 {
+    xxh3::xxh3_64_with_seed(key, fingerprint)
 }
 
 impl Default for Tree {
@@ -50,9 +50,9 @@ impl Tree {
     }
 
     /// Something is at a place.
-    pub fn add(&mut self, place: &[u8], fingerprint: u64) {
-        if let Some(leaf) = self.0.get_mut(usize::from(leaf_of(place))) {
-            *leaf = leaf.wrapping_add(entry(place, fingerprint));
+    pub fn add(&mut self, key: &[u8], fingerprint: u64) {
+        if let Some(leaf) = self.0.get_mut(usize::from(leaf_of(key))) {
+            *leaf = leaf.wrapping_add(entry(key, fingerprint));
         }
     }
 
@@ -91,8 +91,8 @@ impl Leaves {
 
     /// Whether a place is in one of them.
     #[must_use]
-    pub fn has(&self, place: &[u8]) -> bool {
-        let leaf = leaf_of(place);
+    pub fn has(&self, key: &[u8]) -> bool {
+        let leaf = leaf_of(key);
         self.0.get(usize::from(leaf / 64)).is_some_and(|word| word & 1 << (leaf % 64) != 0)
     }
 
@@ -113,7 +113,7 @@ mod tests {
 
     fn tree(of: &BTreeMap<Vec<u8>, u64>) -> Tree {
         let mut tree = Tree::default();
-        of.iter().for_each(|(place, fingerprint)| tree.add(place, *fingerprint));
+        of.iter().for_each(|(key, fingerprint)| tree.add(key, *fingerprint));
         tree
     }
 
@@ -142,19 +142,19 @@ mod tests {
             order in any::<u64>(),
         ) {
             let mut there = BTreeMap::new();
-            for (place, fingerprint) in steps {
-                let place = vec![place; 1 + usize::from(place % 3)];
+            for (key, fingerprint) in steps {
+                let key = vec![key; 1 + usize::from(key % 3)];
                 match fingerprint {
-                    Some(fingerprint) => drop(there.insert(place, fingerprint)),
-                    None => drop(there.remove(&place)),
+                    Some(fingerprint) => drop(there.insert(key, fingerprint)),
+                    None => drop(there.remove(&key)),
                 }
             }
             let mut shuffled: Vec<_> = there.iter().collect();
             shuffled.sort_by_key(|(_, fingerprint)| **fingerprint ^ order);
             let (mut other, mut halves) = (Tree::default(), [Tree::default(), Tree::default()]);
-            for (number, (place, fingerprint)) in shuffled.into_iter().enumerate() {
-                other.add(place, *fingerprint);
-                halves[number % 2].add(place, *fingerprint);
+            for (number, (key, fingerprint)) in shuffled.into_iter().enumerate() {
+                other.add(key, *fingerprint);
+                halves[number % 2].add(key, *fingerprint);
             }
             let whole = tree(&there);
             prop_assert_eq!(&other, &whole);
@@ -166,13 +166,13 @@ mod tests {
             mine in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
             theirs in proptest::collection::btree_map(any::<[u8; 2]>(), 0..3_u64, 0..60),
         ) {
-            let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(place, what)| (place.to_vec(), *what)).collect();
+            let of = |map: &BTreeMap<[u8; 2], u64>| map.iter().map(|(key, what)| (key.to_vec(), *what)).collect();
             let (mine, theirs): (BTreeMap<Vec<u8>, u64>, BTreeMap<Vec<u8>, u64>) = (of(&mine), of(&theirs));
             let leaves = tree(&mine).differing(&tree(&theirs));
             let mut wanted = Leaves::default();
-            for place in mine.keys().chain(theirs.keys()).filter(|place| mine.get(*place) != theirs.get(*place)) {
-                prop_assert!(leaves.has(place));
-                wanted.add(leaf_of(place));
+            for key in mine.keys().chain(theirs.keys()).filter(|key| mine.get(*key) != theirs.get(*key)) {
+                prop_assert!(leaves.has(key));
+                wanted.add(leaf_of(key));
             }
             prop_assert_eq!(leaves, wanted);
             prop_assert_eq!(leaves.is_empty(), mine == theirs);

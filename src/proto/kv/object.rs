@@ -188,14 +188,14 @@ impl Object {
 
     /// Bytes on disk, sealed for its place.
     #[must_use]
-    pub fn encode(&self, place: &IndexKey) -> Vec<u8> {
-        self.encode_onto(Vec::with_capacity(self.bytes_about()), place)
+    pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
+        self.encode_onto(Vec::with_capacity(self.bytes_about()), key)
     }
 
     /// The same, appended to `bytes`.
     #[must_use]
-    pub fn encode_onto(&self, bytes: Vec<u8>, place: &IndexKey) -> Vec<u8> {
-        codec::seal_onto(bytes, VERSION, place.as_bytes(), self)
+    pub fn encode_onto(&self, bytes: Vec<u8>, key: &IndexKey) -> Vec<u8> {
+        codec::seal_onto(bytes, VERSION, key.as_bytes(), self)
     }
 
     /// Bytes that it takes in memory and on disk, about; rather too many.
@@ -212,8 +212,8 @@ impl Object {
     ///
     /// # Errors
     /// The bytes are not what was written for this place: the key is corrupt.
-    pub fn decode(place: &IndexKey, bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::unseal(VERSION, place.as_bytes(), bytes)
+    pub fn decode(key: &IndexKey, bytes: &[u8]) -> Result<Self, DecodeError> {
+        codec::unseal(VERSION, key.as_bytes(), bytes)
     }
 }
 

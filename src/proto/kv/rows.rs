@@ -199,7 +199,7 @@ impl Row {
                 object: entry.object.clone(),
                 sizes: entry.object.siblings.iter().map(|sibling| entry.size_of(sibling.dot)).collect(),
             },
-            Depth::Whole => Held::Whole(Sealed::of(&entry.place, &entry.object)),
+            Depth::Whole => Held::Whole(Sealed::of(&entry.key, &entry.object)),
         };
         Self { key: Blob(bytes::Bytes::copy_from_slice(entry.key())), held }
     }
@@ -208,16 +208,19 @@ impl Row {
     #[must_use]
     pub fn open(self, bucket: BucketId) -> Option<Entry> {
         let key = Key::new(self.key.0.into()).ok()?;
-        let place = IndexKey::new(bucket, &key);
+        let index_key = IndexKey::new(bucket, &key);
         match self.held {
             Held::Brief { object, sizes } => {
                 let fits = sizes.len() == object.siblings.len();
                 let sizes = object.siblings.iter().map(|sibling| sibling.dot).zip(sizes).collect();
-                fits.then_some(Entry { place, object, sizes, is_doubtful: false })
+                fits.then_some(Entry { key: index_key, object, sizes, is_doubtful: false })
             }
-            Held::Whole(sealed) => {
-                Some(Entry { object: sealed.open(&place).ok()?, place, sizes: Vec::new(), is_doubtful: false })
-            }
+            Held::Whole(sealed) => Some(Entry {
+                object: sealed.open(&index_key).ok()?,
+                key: index_key,
+                sizes: Vec::new(),
+                is_doubtful: false,
+            }),
         }
     }
 }
@@ -225,7 +228,7 @@ impl Row {
 /// What is held at one place.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    pub place: IndexKey,
+    pub key: IndexKey,
     /// What; in brief without the bytes of its values.
     pub object: Object,
     /// In brief how many bytes each value had, by its write.
@@ -240,7 +243,7 @@ const DOT_BYTES: usize = 32;
 impl Entry {
     /// With nothing but what it takes to merge it and to name it in a list.
     #[must_use]
-    pub fn brief(place: IndexKey, mut object: Object, kind: Kind) -> Self {
+    pub fn brief(key: IndexKey, mut object: Object, kind: Kind) -> Self {
         let mut sizes = Vec::with_capacity(object.siblings.len());
         for sibling in &mut object.siblings {
             if let Content::Value { content_type, body } = &mut sibling.content {
@@ -261,19 +264,19 @@ impl Entry {
                 }
             }
         }
-        Self { place, object, sizes, is_doubtful: false }
+        Self { key, object, sizes, is_doubtful: false }
     }
 
     /// With all that is there.
     #[must_use]
-    pub fn whole(place: IndexKey, object: Object) -> Self {
-        Self { place, object, sizes: Vec::new(), is_doubtful: false }
+    pub fn whole(key: IndexKey, object: Object) -> Self {
+        Self { key, object, sizes: Vec::new(), is_doubtful: false }
     }
 
     /// The user's key.
     #[must_use]
     pub fn key(&self) -> &[u8] {
-        self.place.user_key()
+        self.key.user_key()
     }
 
     /// Bytes that it takes on the way, at most.
@@ -431,7 +434,7 @@ impl Merging {
         }
         let mut last = stream.after.as_slice();
         for row in &rows {
-            if !self.way.is_before(last, row.key()) || !stream.partitions.contains(row.place.partition()) {
+            if !self.way.is_before(last, row.key()) || !stream.partitions.contains(row.key.partition()) {
                 return Err(Disorder);
             }
             last = row.key();
@@ -463,7 +466,7 @@ impl Merging {
             }
         }
         if let Some(entry) = merged.as_mut().filter(|_| self.kind.is_strong()) {
-            let asked = self.streams.values().filter(|stream| stream.partitions.contains(entry.place.partition()));
+            let asked = self.streams.values().filter(|stream| stream.partitions.contains(entry.key.partition()));
             entry.is_doubtful |= copies < asked.count() || cell::settled(Some(&entry.object)).is_none();
         }
         merged.map_or(Step::End, |entry| Step::Entry(Box::new(entry)))

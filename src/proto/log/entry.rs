@@ -43,11 +43,11 @@ impl Segment {
 
     /// The place of its progress.
     #[must_use]
-    pub fn place(self) -> IndexKey {
-        self.place_of(PROGRESS, &[])
+    pub fn index_key(self) -> IndexKey {
+        self.index_key_of(PROGRESS, &[])
     }
 
-    fn place_of(self, sort: u8, middle: &[u8]) -> IndexKey {
+    fn index_key_of(self, sort: u8, middle: &[u8]) -> IndexKey {
         let key = [&key_prefix(sort, self.hour), middle, &[self.partition.0]].concat();
         IndexKey::in_partition(self.partition, self.bucket, &key)
     }
@@ -63,9 +63,10 @@ pub struct EntryId {
 
 impl EntryId {
     #[must_use]
-    pub fn place(self) -> IndexKey {
+    pub fn index_key(self) -> IndexKey {
         let Dot { actor, counter } = self.number;
-        self.segment.place_of(ENTRY, [actor.node.0, actor.incarnation.0, counter].map(u64::to_be_bytes).as_flattened())
+        self.segment
+            .index_key_of(ENTRY, [actor.node.0, actor.incarnation.0, counter].map(u64::to_be_bytes).as_flattened())
     }
 
     /// Reverses `to_string`.
@@ -248,12 +249,12 @@ mod tests {
         assert_eq!(EntryId::parse("2026-12-01T14.7.11.2.ABC.7.1a"), None);
         let golden =
             ["11800000076500079cee00000000000000020000000000000abc000007000000001a11", "11800000077000079cee11"];
-        for ((place, slot), golden) in
-            [(id.place(), Slot::Entry(id)), (segment.place(), Slot::Progress(segment))].into_iter().zip(golden)
+        for ((key, slot), golden) in
+            [(id.index_key(), Slot::Entry(id)), (segment.index_key(), Slot::Progress(segment))].into_iter().zip(golden)
         {
-            assert_eq!(codec::hex(place.as_bytes()), golden);
-            assert_eq!(IndexKey::parse(place.as_bytes()).as_ref(), Some(&place));
-            assert_eq!(Slot::of(place.bucket(), place.user_key()), Some(slot));
+            assert_eq!(codec::hex(key.as_bytes()), golden);
+            assert_eq!(IndexKey::parse(key.as_bytes()).as_ref(), Some(&key));
+            assert_eq!(Slot::of(key.bucket(), key.user_key()), Some(slot));
         }
         assert_eq!(weight("abc"), 0xba78_16bf);
     }

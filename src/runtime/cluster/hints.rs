@@ -56,16 +56,16 @@ impl Hints {
     }
 
     /// A node missed a key. Returns whether the partition has to be marked on disk.
-    pub fn miss(&self, node: NodeId, place: &IndexKey) -> bool {
+    pub fn miss(&self, node: NodeId, key: &IndexKey) -> bool {
         let mut hints = self.lock();
         let missed = hints.entry(node).or_default();
-        let partition = place.partition();
+        let partition = key.partition();
         if !missed.whole.contains(&partition) {
             if missed.count >= HINTS_MAX {
                 let gone = missed.keys.remove(&partition).map_or(0, |keys| keys.len());
                 missed.count -= gone;
                 missed.whole.insert(partition);
-            } else if missed.keys.entry(partition).or_default().insert(place.clone()) {
+            } else if missed.keys.entry(partition).or_default().insert(key.clone()) {
                 missed.count += 1;
             }
         }
@@ -93,11 +93,11 @@ impl Hints {
 
     /// Whether a key is one that a node missed, as far as this is known.
     #[must_use]
-    pub fn is_pending(&self, node: NodeId, place: &IndexKey) -> bool {
+    pub fn is_pending(&self, node: NodeId, key: &IndexKey) -> bool {
         let hints = self.lock();
         let Some(missed) = hints.get(&node) else { return false };
-        let known = missed.keys.get(&place.partition()).is_some_and(|keys| keys.contains(place));
-        known || missed.whole.contains(&place.partition())
+        let known = missed.keys.get(&key.partition()).is_some_and(|keys| keys.contains(key));
+        known || missed.whole.contains(&key.partition())
     }
 
     /// Takes what a node is to be told next; what fails is put back with [`Hints::miss`] or [`Hints::miss_all`].

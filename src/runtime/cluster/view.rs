@@ -121,9 +121,9 @@ impl View {
     }
 
     /// For how much longer the second site needs this tombstone, even if it has got it.
-    pub fn tombstone_kept_ms(&self, place: &IndexKey, object: &Object, time: Time) -> u64 {
+    pub fn tombstone_kept_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
         let written_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
-        if self.linked.contains(&place.bucket()) {
+        if self.linked.contains(&key.bucket()) {
             exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
         } else {
             0
@@ -132,10 +132,10 @@ impl View {
 
     /// The bytes that make an `Idempotency-Key` that of one key. They come from the bucket's name, so that a second site
     /// recognises a retry. A bucket from below level 2 keeps its number, or a retry across the update would count twice.
-    pub fn operation_scope(&self, place: &IndexKey) -> Vec<u8> {
-        match self.name_hashes.get(&place.bucket()) {
-            Some(name) => [&name.to_le_bytes(), place.user_key()].concat(),
-            None => place.as_bytes().to_vec(),
+    pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
+        match self.name_hashes.get(&key.bucket()) {
+            Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),
+            None => key.as_bytes().to_vec(),
         }
     }
 

@@ -188,8 +188,8 @@ fn discard_journal(dir: &Path) -> io::Result<()> {
 }
 
 impl Index for FjallIndex {
-    fn get(&self, place: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        Ok(self.objects.get(place).map_err(from_fjall)?.map(|object| object.to_vec()))
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        Ok(self.objects.get(key).map_err(from_fjall)?.map(|object| object.to_vec()))
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
@@ -198,8 +198,8 @@ impl Index for FjallIndex {
         for change in changes {
             let number = supervisor.seqno.next();
             match change.object {
-                Some(object) => tree.insert(change.place, object, number),
-                None => tree.remove(change.place, number),
+                Some(object) => tree.insert(change.key, object, number),
+                None => tree.remove(change.key, number),
             };
             supervisor.snapshot_tracker.publish(number);
             if tree.active_memtable().size() >= cache_size::scaled(INDEX_MEMTABLE_BYTES) {
@@ -212,8 +212,8 @@ impl Index for FjallIndex {
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
         for guard in self.objects.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
-            let (place, object) = guard.into_inner().map_err(from_fjall)?;
-            if visit(&place, &object).is_break() {
+            let (key, object) = guard.into_inner().map_err(from_fjall)?;
+            if visit(&key, &object).is_break() {
                 break;
             }
         }
@@ -222,8 +222,8 @@ impl Index for FjallIndex {
 
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
         for guard in self.objects.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to))).rev() {
-            let (place, object) = guard.into_inner().map_err(from_fjall)?;
-            if visit(&place, &object).is_break() {
+            let (key, object) = guard.into_inner().map_err(from_fjall)?;
+            if visit(&key, &object).is_break() {
                 break;
             }
         }
@@ -316,8 +316,8 @@ mod tests {
     fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut found = Vec::new();
         index
-            .scan(&[], &[255; 9], &mut |place, object| {
-                found.push((place.to_vec(), object.to_vec()));
+            .scan(&[], &[255; 9], &mut |key, object| {
+                found.push((key.to_vec(), object.to_vec()));
                 ControlFlow::Continue(())
             })
             .unwrap();
@@ -333,8 +333,8 @@ mod tests {
         let mut largest = 0;
         for n in 0..WRITES {
             // In no order, so that compactions have something to do.
-            let place = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
-            index.apply(&[Change { place: place.as_bytes(), object: Some(&[7; 100]) }]).unwrap();
+            let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
+            index.apply(&[Change { key: key.as_bytes(), object: Some(&[7; 100]) }]).unwrap();
             largest = largest.max(index.objects.tree.active_memtable().size());
         }
         assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
@@ -344,7 +344,7 @@ mod tests {
     fn a_settled_index_keeps_no_memtable_in_memory() {
         let parent = tempfile::tempdir().unwrap();
         let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        index.apply(&[Change { place: b"a", object: Some(b"1") }]).unwrap();
+        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
         let memtable = std::sync::Arc::downgrade(&index.objects.tree.active_memtable());
         let deadline = time::mono() + Duration::from_secs(10);
         index.settle(deadline).unwrap();
@@ -362,7 +362,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("db");
         let index = FjallIndex::create(&dir).unwrap();
-        index.apply(&[Change { place: b"a", object: Some(b"1") }]).unwrap();
+        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
         index.settle(time::mono() + Duration::from_secs(10)).unwrap();
         drop(index);
         let keyspace = dir.join(super::KEYSPACE_DIR);
@@ -394,7 +394,7 @@ mod tests {
         let index = FjallIndex::create(&parent.path().join("db")).unwrap();
         // Every fourth table brings a compaction; it ends long before the next look.
         for _ in 0..5 {
-            index.apply(&[Change { place: b"a", object: Some(b"1") }, Change { place: b"a", object: None }]).unwrap();
+            index.apply(&[Change { key: b"a", object: Some(b"1") }, Change { key: b"a", object: None }]).unwrap();
             index.settle_looking_every(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();
         }
     }
@@ -405,7 +405,7 @@ mod tests {
         let dir = parent.path().join("db");
         let index = FjallIndex::create(&dir).unwrap();
         std::fs::remove_dir_all(dir.join(super::KEYSPACE_DIR).join("tables")).unwrap();
-        index.apply(&[Change { place: b"a", object: Some(b"1") }]).unwrap();
+        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
         let error = index.settle(time::mono() + Duration::from_secs(10)).unwrap_err().to_string();
         assert!(error.contains("No such file"), "{error}");
     }
@@ -422,8 +422,8 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("db");
         drop(FjallIndex::create(&dir).unwrap());
-        let put = |index: &FjallIndex, place: &[u8], object: &[u8]| {
-            index.apply(&[Change { place, object: Some(object) }]).unwrap();
+        let put = |index: &FjallIndex, key: &[u8], object: &[u8]| {
+            index.apply(&[Change { key, object: Some(object) }]).unwrap();
         };
         for round in 0..4_u8 {
             let index = FjallIndex::open(&dir).unwrap();

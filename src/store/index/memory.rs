@@ -16,16 +16,16 @@ pub struct MemoryIndex {
 }
 
 impl Index for MemoryIndex {
-    fn get(&self, place: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        Ok(self.map.read().get(place).cloned())
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        Ok(self.map.read().get(key).cloned())
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
         let mut map = self.map.write();
         for change in changes {
             match change.object {
-                Some(object) => map.insert(change.place.to_vec(), object.to_vec()),
-                None => map.remove(change.place),
+                Some(object) => map.insert(change.key.to_vec(), object.to_vec()),
+                None => map.remove(change.key),
             };
         }
         Ok(())
@@ -33,8 +33,8 @@ impl Index for MemoryIndex {
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
         let map = self.map.read();
-        for (place, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
-            if visit(place, object).is_break() {
+        for (key, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
+            if visit(key, object).is_break() {
                 break;
             }
         }
@@ -43,8 +43,8 @@ impl Index for MemoryIndex {
 
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
         let map = self.map.read();
-        for (place, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).rev() {
-            if visit(place, object).is_break() {
+        for (key, object) in map.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).rev() {
+            if visit(key, object).is_break() {
                 break;
             }
         }
@@ -59,7 +59,7 @@ impl Index for MemoryIndex {
 
     fn bytes(&self) -> u64 {
         let map = self.map.read();
-        map.iter().map(|(place, object)| (place.len() + object.len()) as u64).sum()
+        map.iter().map(|(key, object)| (key.len() + object.len()) as u64).sum()
     }
 
     fn files(&self) -> Vec<PathBuf> {

@@ -39,8 +39,8 @@ pub struct Unreadable(Vec<(Vec<u8>, Vec<u8>)>);
 impl Unreadable {
     /// Whether a place is in one of the ranges.
     #[must_use]
-    pub fn contains(&self, place: &[u8]) -> bool {
-        self.0.iter().any(|(from, to)| from.as_slice() <= place && place < to.as_slice())
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.0.iter().any(|(from, to)| from.as_slice() <= key && key < to.as_slice())
     }
 
     /// Whether a range has a place in common with one of these.
@@ -211,9 +211,9 @@ fn from_io(error: io::Error) -> IndexError {
 /// Reads the tables into a fresh index.
 fn copy_tables(old: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), IndexError> {
     let mut kept = 0;
-    let unreadable = walk_tables(old, &mut |place, object| {
+    let unreadable = walk_tables(old, &mut |key, object| {
         kept += 1;
-        fresh.apply(&[Change { place, object: Some(object) }])
+        fresh.apply(&[Change { key, object: Some(object) }])
     })?;
     Ok((kept, unreadable))
 }
@@ -247,9 +247,9 @@ fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexE
         let mut from = vec![partition];
         for guard in tree.range::<Vec<u8>, _>(vec![partition]..end.clone(), SeqNo::MAX, None) {
             match lsm_tree::Guard::into_inner(guard) {
-                Ok((place, object)) => {
-                    visit(&place, &object)?;
-                    from = [&place, &[0][..]].concat();
+                Ok((key, object)) => {
+                    visit(&key, &object)?;
+                    from = [&key, &[0][..]].concat();
                 }
                 Err(error) => {
                     tracing::warn!(%error, partition, "a part of an index table cannot be read");

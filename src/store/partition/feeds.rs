@@ -42,10 +42,10 @@ impl Feeds {
         self.forget_unpolled(&mut all);
         for record in records {
             // A removal changes no value: the key has moved to other owners, or was dead long before.
-            let Some(Record::Object { place, .. }) = record::decode(record) else { continue };
-            let place = IndexKey::of_record(place);
-            if let Some((feed, more)) = all.get_mut(&place.bucket()) {
-                feed.push(Blob(place.user_key().to_vec().into()));
+            let Some(Record::Object { key, .. }) = record::decode(record) else { continue };
+            let key = IndexKey::of_record(key);
+            if let Some((feed, more)) = all.get_mut(&key.bucket()) {
+                feed.push(Blob(key.user_key().to_vec().into()));
                 more.send_replace(());
             }
         }

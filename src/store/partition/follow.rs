@@ -217,8 +217,8 @@ impl<I: Index> writer::Follower for Follower<I> {
             self.shared.burnt.store(true, Ordering::Release);
         }
         for record in records {
-            if let Some((place, _)) = record::decode(record).as_ref().and_then(Record::change) {
-                forget(&self.shared, &IndexKey::of_record(place), Reason::Refused, |sequence| {
+            if let Some((key, _)) = record::decode(record).as_ref().and_then(Record::change) {
+                forget(&self.shared, &IndexKey::of_record(key), Reason::Refused, |sequence| {
                     before < sequence && sequence <= last
                 });
                 self.shared.overlay_bytes.fetch_sub(record.len(), Ordering::Relaxed);
@@ -237,17 +237,17 @@ enum Reason {
 }
 
 /// Takes versions of a place out of the overlay. Nobody may find none there before the newest of them is known as recent.
-fn forget<I>(shared: &Shared<I>, place: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
-    let partition = &mut *shared.lock(place.partition());
-    if let Some(entries) = partition.overlay.get_mut(place) {
+fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(Sequence) -> bool) {
+    let partition = &mut *shared.lock(key.partition());
+    if let Some(entries) = partition.overlay.get_mut(key) {
         let newest = entries.iter().rev().find(|entry| gone(entry.sequence)).map(|entry| entry.object.clone());
         if let (Reason::Applied, Some(object)) = (reason, newest) {
             partition.applied += 1;
-            partition.recent.put(place, object);
+            partition.recent.put(key, object);
         }
         entries.retain(|entry| !gone(entry.sequence));
         if entries.is_empty() {
-            partition.overlay.remove(place);
+            partition.overlay.remove(key);
         }
     }
 }
@@ -373,14 +373,14 @@ impl<I: Index> IndexWriter<I> {
         let decoded: Vec<_> = batch.records.iter().map(|record| record::decode(record)).collect();
         let (mut changes, mut overlay_bytes) = (Vec::with_capacity(decoded.len()), 0);
         for (bytes, record) in batch.records.iter().zip(&decoded).rev() {
-            if let Some((place, object)) = record.as_ref().and_then(Record::change) {
-                changes.push(Change { place, object });
+            if let Some((key, object)) = record.as_ref().and_then(Record::change) {
+                changes.push(Change { key, object });
                 overlay_bytes += bytes.len();
             }
         }
         // The index takes keys faster in order. The sort is stable, so the newest change of a key comes first and stays.
-        changes.sort_by_key(|change| change.place);
-        changes.dedup_by_key(|change| change.place);
+        changes.sort_by_key(|change| change.key);
+        changes.dedup_by_key(|change| change.key);
         self.fields.follow(&self.shared.index, &changes, false)?;
         self.shared.index.apply(&changes)?;
         if changes.iter().any(|change| change.object.is_none()) {
@@ -388,9 +388,7 @@ impl<I: Index> IndexWriter<I> {
         }
         // Only now: whoever finds nothing in the overlay finds it in the index.
         for change in &changes {
-            forget(&self.shared, &IndexKey::of_record(change.place), Reason::Applied, |sequence| {
-                sequence <= batch.last
-            });
+            forget(&self.shared, &IndexKey::of_record(change.key), Reason::Applied, |sequence| sequence <= batch.last);
         }
         self.shared.overlay_bytes.fetch_sub(overlay_bytes, Ordering::Relaxed);
         self.bytes_since_proof += batch.bytes;
@@ -405,12 +403,12 @@ impl<I: Index> IndexWriter<I> {
         // Each partition is a step of its own to the watchdog.
         self.progress.lock().busy_since = Some(time::mono());
         let from = IndexKey::in_partition(partition, bucket, &[]);
-        let mut places = Vec::new();
-        self.shared.index.scan(from.as_bytes(), &end_of_bucket(partition, bucket), &mut |place, _| {
-            places.push(place.to_vec());
+        let mut keys = Vec::new();
+        self.shared.index.scan(from.as_bytes(), &end_of_bucket(partition, bucket), &mut |key, _| {
+            keys.push(key.to_vec());
             ControlFlow::Continue(())
         })?;
-        let removals: Vec<_> = places.iter().map(|place| Change { place, object: None }).collect();
+        let removals: Vec<_> = keys.iter().map(|key| Change { key, object: None }).collect();
         self.shared.index.apply(&removals)?;
         if !removals.is_empty() {
             self.flush_at = Some(time::mono());
@@ -425,13 +423,13 @@ impl<I: Index> IndexWriter<I> {
             let to = IndexKey::in_partition(partition, below, &[]);
             while from.as_slice() < to.as_bytes() {
                 let mut first = None;
-                self.shared.index.scan(&from, to.as_bytes(), &mut |place, _| {
-                    first = Some(place.to_vec());
+                self.shared.index.scan(&from, to.as_bytes(), &mut |key, _| {
+                    first = Some(key.to_vec());
                     ControlFlow::Break(())
                 })?;
                 let Some(first) = first else { break };
                 // What is filed wrongly is named to whoever reads or checks it.
-                let Some(bucket) = IndexKey::parse(&first).map(|place| place.bucket()) else {
+                let Some(bucket) = IndexKey::parse(&first).map(|key| key.bucket()) else {
                     from = [first.as_slice(), &[0]].concat();
                     continue;
                 };

@@ -27,9 +27,9 @@ impl LogEvents {
         }
         let event = |bytes: &Vec<u8>| {
             let record = record::decode(bytes);
-            let (place, object) = record.as_ref().and_then(Record::change)?;
-            let place = Some(IndexKey::of_record(place)).filter(|place| entry::is_log(place.bucket()))?;
-            Some((Slot::of(place.bucket(), place.user_key())?, object.map(|_| bytes.len() as u64)))
+            let (key, object) = record.as_ref().and_then(Record::change)?;
+            let key = Some(IndexKey::of_record(key)).filter(|key| entry::is_log(key.bucket()))?;
+            Some((Slot::of(key.bucket(), key.user_key())?, object.map(|_| bytes.len() as u64)))
         };
         let mut events = self.events.lock();
         let before = events.len();

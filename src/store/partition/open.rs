@@ -197,11 +197,11 @@ fn replay<I: Index>(index: &I, fields: &mut Indexer, records: &[&[u8]]) -> Resul
     for bytes in records {
         decoded.push(record::decode(bytes).ok_or(ReplayError::UnknownRecord)?);
     }
-    for (place, object) in decoded.iter().filter_map(Record::change) {
-        if IndexKey::parse(place).is_none() {
+    for (key, object) in decoded.iter().filter_map(Record::change) {
+        if IndexKey::parse(key).is_none() {
             return Err(ReplayError::UnknownRecord);
         }
-        changes.push(Change { place, object });
+        changes.push(Change { key, object });
     }
     fields.follow(index, &changes, true).and_then(|()| index.apply(&changes)).map_err(ReplayError::Index)
 }

@@ -18,8 +18,8 @@ const RECENT_BYTES: usize = 16 * 1024 * 1024;
 struct Size;
 
 impl Weighter<IndexKey, Arc<Object>> for Size {
-    fn weight(&self, place: &IndexKey, object: &Arc<Object>) -> u64 {
-        (place.as_bytes().len() + object.bytes_about()) as u64
+    fn weight(&self, key: &IndexKey, object: &Arc<Object>) -> u64 {
+        (key.as_bytes().len() + object.bytes_about()) as u64
     }
 }
 
@@ -33,15 +33,15 @@ impl Default for Recent {
 }
 
 impl Recent {
-    pub(super) fn get(&self, place: &IndexKey) -> Option<Arc<Object>> {
-        self.0.get(place).cloned()
+    pub(super) fn get(&self, key: &IndexKey) -> Option<Arc<Object>> {
+        self.0.get(key).cloned()
     }
 
     /// The index holds this now.
-    pub(super) fn put(&mut self, place: &IndexKey, object: Option<Arc<Object>>) {
+    pub(super) fn put(&mut self, key: &IndexKey, object: Option<Arc<Object>>) {
         match object {
-            Some(object) => self.0.insert(place.clone(), object),
-            None => drop(self.0.remove(place)),
+            Some(object) => self.0.insert(key.clone(), object),
+            None => drop(self.0.remove(key)),
         }
     }
 

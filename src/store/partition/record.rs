@@ -21,14 +21,14 @@ const REMOVAL: u8 = 4;
 pub enum Record<'a> {
     /// A place holds this object now.
     Object {
-        place: &'a [u8],
+        key: &'a [u8],
         object: &'a [u8],
     },
     Incarnation(Incarnation),
     Barrier,
     /// A place is given up.
     Removal {
-        place: &'a [u8],
+        key: &'a [u8],
     },
 }
 
@@ -37,8 +37,8 @@ impl Record<'_> {
     #[must_use]
     pub fn change(&self) -> Option<(&[u8], Option<&[u8]>)> {
         match self {
-            Self::Object { place, object } => Some((place, Some(object))),
-            Self::Removal { place } => Some((place, None)),
+            Self::Object { key, object } => Some((key, Some(object))),
+            Self::Removal { key } => Some((key, None)),
             Self::Incarnation(_) | Self::Barrier => None,
         }
     }
@@ -47,12 +47,12 @@ impl Record<'_> {
 /// The record of an object.
 #[must_use]
 pub fn encode(key: &IndexKey, object: &Object) -> Vec<u8> {
-    let place = key.as_bytes();
-    let len = u16::try_from(place.len()).unwrap_or_else(|_| unreachable!("a place has at most 1029 bytes"));
-    let mut record = Vec::with_capacity(3 + place.len() + object.bytes_about());
+    let index_key = key.as_bytes();
+    let len = u16::try_from(index_key.len()).unwrap_or_else(|_| unreachable!("a place has at most 1029 bytes"));
+    let mut record = Vec::with_capacity(3 + index_key.len() + object.bytes_about());
     record.push(OBJECT);
     record.extend_from_slice(&len.to_le_bytes());
-    record.extend_from_slice(place);
+    record.extend_from_slice(index_key);
     object.encode_onto(record, key)
 }
 
@@ -72,8 +72,8 @@ pub fn encode_barrier() -> Vec<u8> {
 
 /// The record of a place that is given up.
 #[must_use]
-pub fn encode_removal(place: &IndexKey) -> Vec<u8> {
-    [&[REMOVAL], place.as_bytes()].concat()
+pub fn encode_removal(key: &IndexKey) -> Vec<u8> {
+    [&[REMOVAL], key.as_bytes()].concat()
 }
 
 /// Reads a record; `None` for one that this release does not know.
@@ -83,11 +83,11 @@ pub fn decode(record: &[u8]) -> Option<Record<'_>> {
     match *kind {
         OBJECT => {
             let (len, rest) = rest.split_first_chunk::<2>()?;
-            let (place, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
-            Some(Record::Object { place, object })
+            let (key, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
+            Some(Record::Object { key, object })
         }
         INCARNATION => Some(Record::Incarnation(Incarnation(u64::from_le_bytes(rest.try_into().ok()?)))),
-        REMOVAL => Some(Record::Removal { place: rest }),
+        REMOVAL => Some(Record::Removal { key: rest }),
         BARRIER => rest.is_empty().then_some(Record::Barrier),
         _ => None,
     }

@@ -23,11 +23,11 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let place = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
+        let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
         let from = match from {
-            Bound::Unbounded => place(&[]),
-            Bound::Included(key) => place(key),
-            Bound::Excluded(key) => place(&[key, &[0]].concat()),
+            Bound::Unbounded => index_key(&[]),
+            Bound::Included(key) => index_key(key),
+            Bound::Excluded(key) => index_key(&[key, &[0]].concat()),
         };
         let to = end_of_bucket(partition, bucket);
         self.refuse_lost(partition, &from, &to)?;
@@ -47,8 +47,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         keys: Range<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let place = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
-        let (from, to) = (place(keys.start), place(keys.end));
+        let index_key = |key| IndexKey::in_partition(partition, bucket, key).as_bytes().to_vec();
+        let (from, to) = (index_key(keys.start), index_key(keys.end));
         if from >= to {
             return Ok(());
         }
@@ -97,15 +97,15 @@ fn whole(
     scan: impl FnOnce(&mut Visit<'_>) -> Result<(), IndexError>,
 ) -> Result<(), StoreError> {
     let mut bad = None;
-    scan(&mut |place, bytes| {
-        let read = IndexKey::parse(place)
-            .ok_or_else(|| format!("a key is filed under a partition that is not its own: {place:02x?}"))
-            .and_then(|place| match Object::decode(&place, bytes) {
-                Ok(object) => Ok((place, object)),
-                Err(error) => Err(format!("key {}: {error}", place.user_key().escape_ascii())),
+    scan(&mut |key, bytes| {
+        let read = IndexKey::parse(key)
+            .ok_or_else(|| format!("a key is filed under a partition that is not its own: {key:02x?}"))
+            .and_then(|key| match Object::decode(&key, bytes) {
+                Ok(object) => Ok((key, object)),
+                Err(error) => Err(format!("key {}: {error}", key.user_key().escape_ascii())),
             });
         match read {
-            Ok((place, object)) => visit(&place, object),
+            Ok((key, object)) => visit(&key, object),
             Err(detail) => {
                 bad = Some(StoreError::Corrupt { detail });
                 ControlFlow::Break(())

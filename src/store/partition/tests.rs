@@ -318,7 +318,7 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     let rig = Rig::new();
     let index = MemoryIndex::default();
     let key = place("a");
-    index.apply(&[Change { place: key.as_bytes(), object: Some(b"not an object") }]).unwrap();
+    index.apply(&[Change { key: key.as_bytes(), object: Some(b"not an object") }]).unwrap();
     let store = rig.open(index, true);
     assert!(matches!(store.read(&key), Err(StoreError::Corrupt { .. })));
     let replaced = store.update(&key, |_, _| -> Decision<()> { panic!("nothing to decide on") });
@@ -354,16 +354,16 @@ fn the_data_of_a_removed_bucket_goes() {
 fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
     let rig = Rig::new();
     let index = MemoryIndex::default();
-    let places = |bucket| (0..50).map(move |i: u32| IndexKey::new(bucket, &Key::new(i.to_string().into()).unwrap()));
+    let keys = |bucket| (0..50).map(move |i: u32| IndexKey::new(bucket, &Key::new(i.to_string().into()).unwrap()));
     for bucket in [1, 2, 3, 70_000, 70_001].map(BucketId) {
-        for place in places(bucket) {
-            index.apply(&[Change { place: place.as_bytes(), object: Some(b"x") }]).unwrap();
+        for key in keys(bucket) {
+            index.apply(&[Change { key: key.as_bytes(), object: Some(b"x") }]).unwrap();
         }
     }
     let store = rig.open(index, true);
     store.progress().purge_others([BucketId(2), BucketId(70_000)].into(), BucketId(70_001));
     store.close();
-    let left = |bucket| places(BucketId(bucket)).filter(|place| store.read(place).is_err()).count();
+    let left = |bucket| keys(BucketId(bucket)).filter(|key| store.read(key).is_err()).count();
     assert_eq!([1, 2, 3, 70_000, 70_001].map(left), [0, 50, 0, 50, 50]);
 }
 
@@ -400,8 +400,8 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     let slot = place("a").partition();
     put(&store, "a", "here").durable_blocking().unwrap();
     assert!(store.agree_to_floor(slot, 3) && !store.raise_floor(slot, 2) && store.floor(slot) == 3);
-    let elsewhere = (0..).map(|n: u32| place(&n.to_string())).find(|place| place.partition() == slot).unwrap();
-    let merge = |place: &IndexKey, floor| store.merge(place, &large(2, 9), Kind::Siblings, floor);
+    let elsewhere = (0..).map(|n: u32| place(&n.to_string())).find(|key| key.partition() == slot).unwrap();
+    let merge = |key: &IndexKey, floor| store.merge(key, &large(2, 9), Kind::Siblings, floor);
     assert!(matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor)));
     assert_eq!(store.newest(&elsewhere).unwrap(), None);
     merge(&place("a"), 2).unwrap().unwrap().durable_blocking().unwrap();

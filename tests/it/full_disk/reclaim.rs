@@ -71,7 +71,7 @@ async fn space_returns_after_a_restart_when_the_disk_has_no_room_for_a_copy_of_t
     let db = disk.data().join("db");
     let mut index = FjallIndex::create(&db).unwrap();
     let set = |index: &FjallIndex, n: u64, object: Option<&[u8]>| {
-        index.apply(&[Change { place: &n.to_be_bytes(), object }]).unwrap();
+        index.apply(&[Change { key: &n.to_be_bytes(), object }]).unwrap();
     };
     // In no order, so that tables overlap.
     (0..300).map(|n| n * 7 % 300).for_each(|n| set(&index, n, Some(&value(n))));

@@ -43,7 +43,7 @@ fn can_do_without_a_read(bucket: &Bucket) -> bool {
 
 fn with_entry(entry: Option<Logged>, merge: Ask) -> Ask {
     match entry.filter(|_| !Mutant::AckWithoutTheEntry.is_on()) {
-        Some((place, entry)) => Ask::Logged(place, entry, Box::new(merge)),
+        Some((key, entry)) => Ask::Logged(key, entry, Box::new(merge)),
         None => merge,
     }
 }
@@ -52,8 +52,8 @@ impl Node {
     /// A device, or a node that may not mint, wants something written.
     pub(super) fn write(&mut self, io: &mut Io, reply: ReplyTo, wanted: Wanted, budget: Option<Us>) {
         let view = self.view(io);
-        let bucket = &view.buckets[io.bucket_of[usize::from(wanted.place)]];
-        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(wanted.key)]];
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.key)]);
         let deadline = io.queue.now() + budget.unwrap_or(BUDGET);
         let owns = assignment.is_owner(self.id, bucket.numbers) && !self.refills;
         match (&reply, owns) {
@@ -70,7 +70,7 @@ impl Node {
                 return self.drive(io, job);
             }
         }
-        let here = self.disk.newest.objects[usize::from(wanted.place)].as_ref();
+        let here = self.disk.newest.objects[usize::from(wanted.key)].as_ref();
         let misses = |seen: &Context| here.is_none_or(|here| !here.context.includes(seen));
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
@@ -79,11 +79,11 @@ impl Node {
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
-            let place = wanted.place;
-            let floor = self.floor(io.partition_of[usize::from(place)]);
+            let key = wanted.key;
+            let floor = self.floor(io.partition_of[usize::from(key)]);
             let reply = ReplyTo::Write { wanted: Box::new(wanted), floor, deadline, reply: Box::new(reply) };
             let until = if can_do_without_a_read(bucket) { deadline.min(io.queue.now() + 500_000) } else { deadline };
-            return self.begin_read(io, reply, place, false, until);
+            return self.begin_read(io, reply, key, false, until);
         }
         self.mint(io, reply, &wanted, deadline, &view);
     }
@@ -98,8 +98,8 @@ impl Node {
         found: Result<Option<Arc<Object>>, String>,
     ) {
         let view = self.view(io);
-        let bucket = &view.buckets[io.bucket_of[usize::from(wanted.place)]];
-        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.place)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(wanted.key)]];
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(wanted.key)]);
         let found = match found {
             Ok(found) if assignment.is_owner(self.id, bucket.numbers) => found,
             Err(_) if assignment.is_owner(self.id, bucket.numbers) && can_do_without_a_read(bucket) => {
@@ -110,7 +110,7 @@ impl Node {
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
         if let Some(object) = found
-            && !self.merge_here(io, wanted.place, &object, (bucket.kind, floor))
+            && !self.merge_here(io, wanted.key, &object, (bucket.kind, floor))
         {
             // It was purged meanwhile, perhaps: once more.
             return self.write(io, reply, wanted.clone(), Some(deadline.saturating_sub(io.queue.now())));
@@ -119,7 +119,7 @@ impl Node {
     }
 
     fn update_of(&self, io: &Io, wanted: &Wanted, reply: &ReplyTo, view: &View) -> Update {
-        let kind = view.buckets[io.bucket_of[usize::from(wanted.place)]].kind;
+        let kind = view.buckets[io.bucket_of[usize::from(wanted.key)]].kind;
         let action = if wanted.delete {
             Action::Delete
         } else if kind == Kind::Map {
@@ -149,8 +149,8 @@ impl Node {
         update
     }
 
-    pub(super) fn next_mint(&self, io: &Io, place: KeyId) -> NewVersion {
-        let partition = io.partition_of[usize::from(place)];
+    pub(super) fn next_mint(&self, io: &Io, key: KeyId) -> NewVersion {
+        let partition = io.partition_of[usize::from(key)];
         let counter = self.minted.get(&partition).copied().unwrap_or(0) + 1;
         let above = self.highest.get(&partition).copied().flatten();
         let (now_ms, memory) = (self.wall_ms(io), self.memory(io));
@@ -159,15 +159,15 @@ impl Node {
 
     /// The serial owner of a partition: read, decide, hand to the journal, all at once.
     fn mint(&mut self, io: &mut Io, reply: ReplyTo, wanted: &Wanted, deadline: Us, view: &Arc<View>) {
-        let place = wanted.place;
-        let floor = self.floor(io.partition_of[usize::from(place)]);
-        let old = self.disk.newest.objects[usize::from(place)].clone();
+        let key = wanted.key;
+        let floor = self.floor(io.partition_of[usize::from(key)]);
+        let old = self.disk.newest.objects[usize::from(key)].clone();
         let update = self.update_of(io, wanted, &reply, view);
-        let mint = self.next_mint(io, place);
+        let mint = self.next_mint(io, key);
         let (object, dot, stamp, fresh) = match apply::apply(old.as_deref(), &update, mint) {
             Outcome::Applied { object, stamp, .. } => {
                 if let (Basis::Current, Some(old)) = (&update.basis, &old) {
-                    io.reference.replaces(usize::from(place), &old.context);
+                    io.reference.replaces(usize::from(key), &old.context);
                 }
                 let dot = Dot { actor: mint.actor, counter: mint.counter };
                 if update.kind == Kind::Map {
@@ -176,7 +176,7 @@ impl Node {
                         old.map(|old| old.context.clone()),
                     );
                     let checked = io.reference.records.applied(
-                        usize::from(place),
+                        usize::from(key),
                         (wanted.op, dot),
                         edit,
                         seen.unwrap_or_default(),
@@ -194,33 +194,33 @@ impl Node {
                 return self.reply(io, &reply, Ended::Failed(refusal.to_string()));
             }
         };
-        let record = if fresh { Record::Object(place, Arc::clone(&object)) } else { Record::Barrier };
-        let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let assignment = Self::assignment(view, io.partition_of[usize::from(place)]);
+        let record = if fresh { Record::Object(key, Arc::clone(&object)) } else { Record::Barrier };
+        let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
+        let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
         let wins = (update.kind == Kind::Lww).then_some((stamp, dot));
         let rules = assignment.writes(bucket.numbers).map(rule).collect();
         let core = Write::new(self.id, rules, object, wins, io.now_ms(), deadline / 1000);
         if fresh {
             self.count(io, wanted, mint);
         }
-        let (core, entry) = (Box::new(core), self.log_change(io, place, wanted.op, dot));
+        let (core, entry) = (Box::new(core), self.log_change(io, key, wanted.op, dot));
         let work =
-            Work::Write { core, place, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh, entry, own_syncs: 1 };
+            Work::Write { core, key, wanted: Box::new(wanted.clone()), dot, is_repeat: !fresh, entry, own_syncs: 1 };
         let id = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         self.submit(io, record, Some(Then::OwnHeld { job: id, round: 0 }));
         self.drive(io, id);
     }
 
     fn count(&mut self, io: &mut Io, wanted: &Wanted, mint: NewVersion) {
-        let bucket = io.bucket_of[usize::from(wanted.place)];
+        let bucket = io.bucket_of[usize::from(wanted.key)];
         if self.clock_ms != 0 && io.log.last().buckets[bucket].kind == Kind::Lww && io.faults.has(Fault::Clock) {
             io.faults.hit(Fault::Clock);
         }
-        let partition = io.partition_of[usize::from(wanted.place)];
+        let partition = io.partition_of[usize::from(wanted.key)];
         self.minted.insert(partition, mint.counter);
         let dot = Dot { actor: mint.actor, counter: mint.counter };
-        io.trace(|| format!("n{} mints {} for {:?} of k{}", self.id, words::dot(dot), wanted.op, wanted.place));
-        let checked = io.reference.minted(io.queue.now(), usize::from(wanted.place), wanted.op, dot);
+        io.trace(|| format!("n{} mints {} for {:?} of k{}", self.id, words::dot(dot), wanted.op, wanted.key));
+        let checked = io.reference.minted(io.queue.now(), usize::from(wanted.key), wanted.op, dot);
         io.check(checked);
     }
 
@@ -236,15 +236,15 @@ impl Node {
     }
 
     /// A device wants to read.
-    pub(super) fn read(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, all: bool) {
+    pub(super) fn read(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, all: bool) {
         let deadline = io.queue.now() + BUDGET;
-        self.begin_read(io, reply, place, all, deadline);
+        self.begin_read(io, reply, key, all, deadline);
     }
 
-    fn begin_read(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, all: bool, deadline: Us) {
+    fn begin_read(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, all: bool, deadline: Us) {
         let view = self.view(io);
-        let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
         let mut read = rule(assignment.reads(bucket.numbers));
         read.owners = self.nearest(io, read.owners);
         if all {
@@ -259,8 +259,8 @@ impl Node {
         read.owners.sort_by_key(|owner| Some(*owner) != included);
         let core = Read::new(bucket.kind, read, settle, io.fanout, io.now_ms(), deadline / 1000);
         let core = included.into_iter().fold(core, Read::including);
-        let work = Work::Read { core: Box::new(core), place };
-        let floor = self.floor(io.partition_of[usize::from(place)]);
+        let work = Work::Read { core: Box::new(core), key };
+        let floor = self.floor(io.partition_of[usize::from(key)]);
         let job = self.new_job(io, Job { reply, epoch: assignment.epoch, floor, ..Job::new(work) });
         self.drive(io, job);
     }
@@ -286,13 +286,13 @@ impl Node {
                 self.jobs.remove(&job);
                 self.told_changes(io, from, asked, tell);
             }
-            Some(Work::Hint { to, place }) => {
-                let (to, place) = (*to, *place);
+            Some(Work::Hint { to, key }) => {
+                let (to, key) = (*to, *key);
                 self.jobs.remove(&job);
                 if matches!(tell, Tell::Held(..)) {
-                    self.hints.remove(&(to, place));
+                    self.hints.remove(&(to, key));
                 } else {
-                    self.raise_floor(io.partition_of[usize::from(place)], floor);
+                    self.raise_floor(io.partition_of[usize::from(key)], floor);
                 }
             }
             Some(Work::Roots { .. } | Work::Compare { .. } | Work::Mend { .. } | Work::Purge { .. }) => {
@@ -382,17 +382,17 @@ impl Node {
         loop {
             let Some(job) = self.jobs.get_mut(&id) else { return };
             let more = match &mut job.work {
-                Work::Write { core, place, .. } => {
-                    let (effect, place) = (core.poll_effect(), *place);
-                    effect.map(|effect| self.do_write(io, id, place, effect))
+                Work::Write { core, key, .. } => {
+                    let (effect, key) = (core.poll_effect(), *key);
+                    effect.map(|effect| self.do_write(io, id, key, effect))
                 }
-                Work::Read { core, place } => {
-                    let (effect, place) = (core.poll_effect(), *place);
-                    effect.map(|effect| self.do_read(io, id, place, effect))
+                Work::Read { core, key } => {
+                    let (effect, key) = (core.poll_effect(), *key);
+                    effect.map(|effect| self.do_read(io, id, key, effect))
                 }
-                Work::Own { core, place, purpose, epoch } => {
-                    let (effect, place, purpose, epoch) = (core.poll_effect(), *place, purpose.clone(), *epoch);
-                    effect.map(|effect| self.do_own(io, (id, epoch), place, purpose, effect))
+                Work::Own { core, key, purpose, epoch } => {
+                    let (effect, key, purpose, epoch) = (core.poll_effect(), *key, purpose.clone(), *epoch);
+                    effect.map(|effect| self.do_own(io, (id, epoch), key, purpose, effect))
                 }
                 Work::Forward { core, .. } => core.poll_effect().map(|effect| self.do_forward(io, id, effect)),
                 _ => None,
@@ -417,25 +417,25 @@ impl Node {
         }
     }
 
-    fn do_write(&mut self, io: &mut Io, id: u64, place: KeyId, effect: write::Effect) {
+    fn do_write(&mut self, io: &mut Io, id: u64, key: KeyId, effect: write::Effect) {
         let Some(job) = self.jobs.get(&id) else { return };
         let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
         let Work::Write { entry, wanted, dot, .. } = &job.work else { return };
         match effect {
             write::Effect::Send { to, object, round } => {
-                let ask = with_entry(entry.clone(), Ask::Merge(place, object, round));
+                let ask = with_entry(entry.clone(), Ask::Merge(key, object, round));
                 self.ask_at(io, to, id, (epoch, floor), ask);
             }
             write::Effect::Hint { to } => {
-                self.hints.extend(entry.iter().map(|(entry, _)| (to, *entry)).chain([(to, place)]))
+                self.hints.extend(entry.iter().map(|(entry, _)| (to, *entry)).chain([(to, key)]))
             }
-            write::Effect::Remint { above } => self.remint(io, id, place, above),
+            write::Effect::Remint { above } => self.remint(io, id, key, above),
             // When this node's view has come as far as the owner's, all writes of older epochs begin again.
-            write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, place),
+            write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, key),
             write::Effect::Refresh => {}
             write::Effect::Answer(write::Answer::Ok { acked_by }) => {
-                io.trace(|| format!("n{} acks k{place}: {acked_by:?}", self.id));
-                io.changes.acked.push((place, wanted.op, *dot));
+                io.trace(|| format!("n{} acks k{key}: {acked_by:?}", self.id));
+                io.changes.acked.push((key, wanted.op, *dot));
                 let context = self.context_for_writer(id);
                 self.reply(io, &reply, Ended::Ok(context));
             }
@@ -460,14 +460,14 @@ impl Node {
         context
     }
 
-    fn remint(&mut self, io: &mut Io, id: u64, place: KeyId, above: Stamp) {
+    fn remint(&mut self, io: &mut Io, id: u64, key: KeyId, above: Stamp) {
         let Some(Work::Write { wanted, dot, is_repeat, .. }) = self.jobs.get(&id).map(|job| &job.work) else { return };
         let (wanted, dot, is_repeat) = (wanted.clone(), *dot, *is_repeat);
-        let mint = self.next_mint(io, place);
-        let floor = self.floor(io.partition_of[usize::from(place)]);
-        let old = self.disk.newest.objects[usize::from(place)].clone().unwrap_or_default();
+        let mint = self.next_mint(io, key);
+        let floor = self.floor(io.partition_of[usize::from(key)]);
+        let old = self.disk.newest.objects[usize::from(key)].clone().unwrap_or_default();
         let update = self.update_of(io, &wanted, &self.jobs[&id].reply, &self.view(io));
-        let (view, number) = (self.view(io), usize::from(place));
+        let (view, number) = (self.view(io), usize::from(key));
         let owns = Self::assignment(&view, io.partition_of[number])
             .is_owner(self.id, view.buckets[io.bucket_of[number]].numbers);
         io.outlived_ownership += u64::from(!owns);
@@ -481,7 +481,7 @@ impl Node {
         self.count(io, &wanted, mint);
         let dot = Dot { actor: mint.actor, counter: mint.counter };
         let object = Arc::new(object);
-        let (mut round, logged) = (0, self.log_change(io, place, wanted.op, dot));
+        let (mut round, logged) = (0, self.log_change(io, key, wanted.op, dot));
         if let Some(job) = self.jobs.get_mut(&id)
             && let Work::Write { core, dot: minted, entry, own_syncs, .. } = &mut job.work
         {
@@ -489,36 +489,35 @@ impl Node {
             core.resend(Arc::clone(&object), (stamp, dot), io.now_ms());
             (round, *minted, job.floor) = (core.round(), dot, floor);
         }
-        self.submit(io, Record::Object(place, object), Some(Then::OwnHeld { job: id, round }));
+        self.submit(io, Record::Object(key, object), Some(Then::OwnHeld { job: id, round }));
     }
 
     /// Writes under way that speak of an older epoch than this node knows now begin again.
     pub(super) fn refresh_writes(&mut self, io: &mut Io) {
         let view = self.view(io);
-        let is_current =
-            |place: KeyId, epoch| Self::assignment(&view, io.partition_of[usize::from(place)]).epoch == epoch;
-        self.jobs.retain(|_, job| !matches!(job.work, Work::Own { place, epoch, .. } if !is_current(place, epoch)));
+        let is_current = |key: KeyId, epoch| Self::assignment(&view, io.partition_of[usize::from(key)]).epoch == epoch;
+        self.jobs.retain(|_, job| !matches!(job.work, Work::Own { key, epoch, .. } if !is_current(key, epoch)));
         let stale = self.jobs.iter().filter_map(|(id, job)| match &job.work {
-            Work::Write { place, .. } => {
-                let assignment = Self::assignment(&view, io.partition_of[usize::from(*place)]);
-                (assignment.epoch != job.epoch).then_some((*id, *place))
+            Work::Write { key, .. } => {
+                let assignment = Self::assignment(&view, io.partition_of[usize::from(*key)]);
+                (assignment.epoch != job.epoch).then_some((*id, *key))
             }
             _ => None,
         });
-        for (id, place) in stale.collect::<Vec<_>>() {
-            self.refresh_write(io, id, place);
+        for (id, key) in stale.collect::<Vec<_>>() {
+            self.refresh_write(io, id, key);
             self.drive(io, id);
         }
     }
 
     /// The rules of the newest epoch that this node knows.
-    fn refresh_write(&mut self, io: &mut Io, id: u64, place: KeyId) {
+    fn refresh_write(&mut self, io: &mut Io, id: u64, key: KeyId) {
         let view = self.view(io);
-        let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
         let now_ms = io.now_ms();
         self.log_for_new_sinks(io, id);
-        let again = self.object_again(io, id, place);
+        let again = self.object_again(io, id, key);
         if let Some(job) = self.jobs.get_mut(&id) {
             job.epoch = assignment.epoch;
             // New owners know no floor of before: they get what was read in their epoch.
@@ -530,13 +529,13 @@ impl Node {
 
     /// A write that begins again after a sink was made may end after that sink's copy, so it needs an entry that names the sink.
     fn log_for_new_sinks(&mut self, io: &mut Io, id: u64) {
-        let Some(Work::Write { place, wanted, dot, entry, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
+        let Some(Work::Write { key, wanted, dot, entry, .. }) = self.jobs.get(&id).map(|job| &job.work) else {
             return;
         };
         if entry.as_ref().map(|(entry, _)| io.changes.entries[entry].addressees) == self.view(io).sinks.addressees() {
             return;
         }
-        let logged = self.log_change(io, *place, wanted.op, *dot);
+        let logged = self.log_change(io, *key, wanted.op, *dot);
         let Some(Work::Write { core, entry, own_syncs, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) else {
             return;
         };
@@ -547,36 +546,36 @@ impl Node {
     }
 
     /// What stands here now of a write's key, with the write in it or what came after it; and notes the floor.
-    fn object_again(&mut self, io: &Io, id: u64, place: KeyId) -> Option<Arc<Object>> {
-        let floor = self.floor(io.partition_of[usize::from(place)]);
+    fn object_again(&mut self, io: &Io, id: u64, key: KeyId) -> Option<Arc<Object>> {
+        let floor = self.floor(io.partition_of[usize::from(key)]);
         let job = self.jobs.get_mut(&id)?;
         job.floor = floor;
         let Work::Write { dot, .. } = &job.work else { return None };
-        let newest = self.disk.newest.objects[usize::from(place)].clone();
+        let newest = self.disk.newest.objects[usize::from(key)].clone();
         newest.filter(|object| object.context.covers(*dot))
     }
 
     /// An owner's floor is higher than that at which what was sent was read.
     fn send_again(&mut self, io: &mut Io, id: u64, to: NodeId, floor: u64) {
         let Some(job) = self.jobs.get(&id) else { return };
-        let (epoch, place) = match &job.work {
-            Work::Write { place, .. } => (job.epoch, *place),
+        let (epoch, key) = match &job.work {
+            Work::Write { key, .. } => (job.epoch, *key),
             // Read once more, by the same rules.
             _ => {
-                if let Work::Read { place, .. } = &job.work {
-                    let partition = io.partition_of[usize::from(*place)];
+                if let Work::Read { key, .. } = &job.work {
+                    let partition = io.partition_of[usize::from(*key)];
                     self.raise_floor(partition, floor);
                 }
                 return self.feed(io, id, to, &Tell::Refused(Why::Stale));
             }
         };
-        self.raise_floor(io.partition_of[usize::from(place)], floor);
-        let again = self.object_again(io, id, place);
+        self.raise_floor(io.partition_of[usize::from(key)], floor);
+        let again = self.object_again(io, id, key);
         let Some((object, job)) = again.zip(self.jobs.get(&id)) else {
             return self.feed(io, id, to, &Tell::Refused(Why::NotYet));
         };
         let Work::Write { core, entry, .. } = &job.work else { return };
-        let (ask, floor) = (with_entry(entry.clone(), Ask::Merge(place, object, core.round())), job.floor);
+        let (ask, floor) = (with_entry(entry.clone(), Ask::Merge(key, object, core.round())), job.floor);
         self.ask_at(io, to, id, (epoch, floor), ask);
     }
 
@@ -598,19 +597,19 @@ impl Node {
     fn read_again(&mut self, io: &mut Io, id: u64) {
         let Some(job) = self.jobs.remove(&id) else { return };
         let deadline = job.timeout().map_or(0, |ms| ms.saturating_mul(1000));
-        if let Work::Read { place, .. } = job.work {
-            self.begin_read(io, job.reply, place, false, deadline);
+        if let Work::Read { key, .. } = job.work {
+            self.begin_read(io, job.reply, key, false, deadline);
         }
     }
 
-    fn do_read(&mut self, io: &mut Io, id: u64, place: KeyId, effect: read::Effect) {
+    fn do_read(&mut self, io: &mut Io, id: u64, key: KeyId, effect: read::Effect) {
         let Some(job) = self.jobs.get_mut(&id) else { return };
         let (epoch, floor, reply) = (job.epoch, job.floor, job.reply.clone());
         match effect {
-            read::Effect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(place)),
-            read::Effect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(place)),
+            read::Effect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
+            read::Effect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
             read::Effect::WriteBack { to, object, round } => {
-                self.ask_at(io, to, id, (epoch, floor), Ask::Merge(place, object, round));
+                self.ask_at(io, to, id, (epoch, floor), Ask::Merge(key, object, round));
             }
             read::Effect::Refresh if self.view >= job.ahead => self.read_again(io, id),
             read::Effect::Refresh => job.begins_again = true,
@@ -655,8 +654,8 @@ impl Node {
             ReplyTo::Write { wanted, floor, deadline, reply } => {
                 self.write_on(io, wanted, (*floor, *deadline), ReplyTo::clone(reply), found);
             }
-            ReplyTo::Tracker { place, .. } => self.tracker_found(io, *place, found),
-            ReplyTo::Program { place } => self.program_found(io, *place, found),
+            ReplyTo::Tracker { key: index_key, .. } => self.tracker_found(io, *index_key, found),
+            ReplyTo::Program { key: index_key } => self.program_found(io, *index_key, found),
             ReplyTo::Copy { sink, key } => {
                 found.into_iter().for_each(|found| self.copy(io, *sink, *key, found.as_deref()))
             }

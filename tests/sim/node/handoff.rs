@@ -78,7 +78,7 @@ impl Node {
             let (from, question, ask) = match effect {
                 Effect::AskObjects { from, question, after } => (from, question, Ask::PageOfObjects(partition, after)),
                 Effect::AskDigests { from, question, after } => (from, question, Ask::PageOfDigests(partition, after)),
-                Effect::AskThese { from, question, places } => (from, question, Ask::These(partition, places)),
+                Effect::AskThese { from, question, keys } => (from, question, Ask::These(partition, keys)),
                 Effect::Merged { .. } => {
                     if !self.see_whether_enough(io, partition)
                         && let Some(pulling) = self.pulls.get_mut(&partition)
@@ -118,31 +118,30 @@ impl Node {
     ) {
         match tell {
             Tell::Objects(objects, more) => {
-                let (count, last) = (objects.len(), objects.last().map(|(place, _)| *place));
+                let (count, last) = (objects.len(), objects.last().map(|(key, _)| *key));
                 self.pull_on(io, partition, |pull, now_ms| pull.objects(question, count, last, more, now_ms));
                 let view = self.view(io);
-                for (place, object) in objects {
-                    let kind = view.buckets[io.bucket_of[usize::from(place)]].kind;
+                for (key, object) in objects {
+                    let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
                     let object = if Mutant::RefillWithoutPromise.is_on() {
                         let cell = Cell::of(Some(&object));
                         Arc::new(Cell { promised: cell.accepted, ..cell }.into_object())
                     } else {
                         object
                     };
-                    if !self.merge_for(io, place, &object, (kind, floor), Then::Pulled { partition, question }) {
+                    if !self.merge_for(io, key, &object, (kind, floor), Then::Pulled { partition, question }) {
                         return self.pull_on(io, partition, |pull, now_ms| pull.refused(question, now_ms));
                     }
                 }
             }
             Tell::Digests(digests, more) => {
-                let last = digests.last().map(|(place, _)| *place);
-                let mine =
-                    |place: KeyId| self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint);
-                let differs = |(place, theirs): &(KeyId, u64)| mine(*place) != Some(*theirs);
+                let last = digests.last().map(|(key, _)| *key);
+                let mine = |key: KeyId| self.disk.newest.objects[usize::from(key)].as_deref().map(Object::fingerprint);
+                let differs = |(key, theirs): &(KeyId, u64)| mine(*key) != Some(*theirs);
                 let (differing, same): (Vec<_>, Vec<_>) = digests.iter().partition(|digest| differs(digest));
-                let differing = differing.into_iter().map(|(place, _)| place).collect();
+                let differing = differing.into_iter().map(|(key, _)| key).collect();
                 // What is the same here may be on its way to the disk still; the partition counts as merged only behind it.
-                let waits = same.iter().any(|(place, _)| !self.disk.is_durable(*place));
+                let waits = same.iter().any(|(key, _)| !self.disk.is_durable(*key));
                 if waits && !Mutant::SyncedBeforeItIsDurable.is_on() {
                     let then = Then::Compared { partition, question, differing, last, more };
                     return self.submit(io, Record::Barrier, Some(then));
@@ -191,19 +190,19 @@ impl Node {
     }
 
     /// An owner that was silent is told what it missed.
-    pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, place: KeyId) {
-        let assignment = Self::assignment(view, io.partition_of[usize::from(place)]);
-        let bucket = &view.buckets[io.bucket_of[usize::from(place)]];
-        let object = self.disk.durable.objects[usize::from(place)].clone();
+    pub(super) fn deliver_hint(&mut self, io: &mut Io, view: &View, to: NodeId, key: KeyId) {
+        let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
+        let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
+        let object = self.disk.durable.objects[usize::from(key)].clone();
         let owns = assignment.is_owner(to, bucket.numbers);
         let Some(object) = object.filter(|_| owns) else {
-            self.hints.remove(&(to, place));
+            self.hints.remove(&(to, key));
             return;
         };
         let (epoch, given_up_at) = (assignment.epoch, io.queue.now() + BUDGET);
-        let mut hint = Job::new(Work::Hint { to, place });
+        let mut hint = Job::new(Work::Hint { to, key });
         hint.given_up_at = given_up_at;
         let job = self.new_job(io, hint);
-        self.ask(io, to, job, epoch, Ask::Merge(place, object, 0));
+        self.ask(io, to, job, epoch, Ask::Merge(key, object, 0));
     }
 }

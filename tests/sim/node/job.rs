@@ -44,11 +44,11 @@ pub enum ReplyTo {
         reply: Box<ReplyTo>,
     },
     /// The tracker of a watched bucket, which needs the reporter's copy included.
-    Tracker { place: KeyId, reporter: Option<NodeId> },
+    Tracker { key: KeyId, reporter: Option<NodeId> },
     /// The first copy of a key for a new sink.
     Copy { sink: SinkId, key: KeyId },
     /// The caching program.
-    Program { place: KeyId },
+    Program { key: KeyId },
     /// Nobody.
     Nobody,
 }
@@ -61,7 +61,7 @@ pub enum Work {
         /// The core.
         core: Box<Write>,
         /// The key.
-        place: KeyId,
+        key: KeyId,
         /// What was asked for, to mint it again above a higher stamp.
         wanted: Box<Wanted>,
         /// What was minted, of which all that is sent has heard.
@@ -78,7 +78,7 @@ pub enum Work {
         /// The core.
         core: Box<Read>,
         /// The key.
-        place: KeyId,
+        key: KeyId,
     },
     /// A write that an owner does.
     Forward {
@@ -94,7 +94,7 @@ pub enum Work {
         /// Who.
         to: NodeId,
         /// The key.
-        place: KeyId,
+        key: KeyId,
     },
     /// A question about a partition on its way.
     Question {
@@ -120,13 +120,13 @@ pub enum Work {
         question: u64,
     },
     /// The change log writes an object of its own.
-    Own { core: Box<Write>, place: KeyId, purpose: Purpose, epoch: u64 },
+    Own { core: Box<Write>, key: KeyId, purpose: Purpose, epoch: u64 },
     /// The proposer of a strong key.
-    Propose { core: Box<Proposer<ReplyTo>>, place: KeyId },
+    Propose { core: Box<Proposer<ReplyTo>>, key: KeyId },
     /// The read of a strong key in one round.
-    FastRead { core: FastRead, place: KeyId, deadline_ms: u64 },
+    FastRead { core: FastRead, key: KeyId, deadline_ms: u64 },
     /// A request that another node proposes.
-    HandOver { place: KeyId, request: Request, deadline_ms: u64 },
+    HandOver { key: KeyId, request: Request, deadline_ms: u64 },
     /// A poll of an owner's feed.
     Poll { bucket: usize, after: Option<Cursor> },
     /// A question about tombstones.

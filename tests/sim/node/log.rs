@@ -50,9 +50,8 @@ pub type Logged = (KeyId, Arc<Object>);
 
 impl Node {
     /// A new version of a place of the log, which replaces all that this node holds there.
-    fn version_of(&mut self, io: &Io, place: KeyId, body: Blob) -> Arc<Object> {
-        let (mint, action) =
-            (self.next_mint(io, place), Action::Put { content_type: String::new(), body, ttl_ms: None });
+    fn version_of(&mut self, io: &Io, key: KeyId, body: Blob) -> Arc<Object> {
+        let (mint, action) = (self.next_mint(io, key), Action::Put { content_type: String::new(), body, ttl_ms: None });
         let update = Update {
             kind: Kind::Siblings,
             action,
@@ -62,8 +61,8 @@ impl Node {
             keyed: false,
             op_until_ms: None,
         };
-        self.minted.insert(io.partition_of[usize::from(place)], mint.counter);
-        match apply::apply(self.disk.newest.objects[usize::from(place)].as_deref(), &update, mint) {
+        self.minted.insert(io.partition_of[usize::from(key)], mint.counter);
+        match apply::apply(self.disk.newest.objects[usize::from(key)].as_deref(), &update, mint) {
             Outcome::Applied { object, .. } => Arc::new(object),
             other => unreachable!("{other:?}"),
         }
@@ -76,21 +75,21 @@ impl Node {
         let number = addressees.number(self.actor, *counter);
         let id = EntryId { segment: Segment::at(BucketId(bucket as u32), partition, self.wall_ms(io)), number };
         if !io.changes.progress.contains_key(&id.segment) {
-            let place = io.new_place(key);
-            io.changes.progress.insert(id.segment, place);
+            let index_key = io.new_place(key);
+            io.changes.progress.insert(id.segment, index_key);
         }
-        let place = io.new_place(key);
-        io.trace(|| format!("n{} logs k{place} for k{key}: {addressees:?}", self.id));
-        io.changes.entries.insert(place, Entry { id, addressees, key, about });
-        (place, self.version_of(io, place, Blob::default()))
+        let index_key = io.new_place(key);
+        io.trace(|| format!("n{} logs k{index_key} for k{key}: {addressees:?}", self.id));
+        io.changes.entries.insert(index_key, Entry { id, addressees, key, about });
+        (index_key, self.version_of(io, index_key, Blob::default()))
     }
 
     /// Journals the entry of a version, if its bucket has a sink. The version's own record must follow at once.
     pub(super) fn log_change(&mut self, io: &mut Io, key: KeyId, op: OpId, dot: Dot) -> Option<Logged> {
         let addressees = self.view(io).sinks.addressees()?;
-        let (place, object) = self.new_entry(io, key, addressees, About::Change(op, dot));
-        self.disk.submit(Record::Object(place, Arc::clone(&object)));
-        Some((place, object))
+        let (index_key, object) = self.new_entry(io, key, addressees, About::Change(op, dot));
+        self.disk.submit(Record::Object(index_key, Arc::clone(&object)));
+        Some((index_key, object))
     }
 
     fn stored_progress(&self, io: &Io, segment: Segment) -> Progress {
@@ -107,19 +106,19 @@ impl Node {
 
     pub(super) fn tick_log(&mut self, io: &mut Io, view: &View) {
         let is_held =
-            |place: &&KeyId| self.disk.durable.objects[usize::from(**place)].is_some() && self.disk.is_durable(**place);
+            |key: &&KeyId| self.disk.durable.objects[usize::from(**key)].is_some() && self.disk.is_durable(**key);
         let held: Vec<KeyId> = io.changes.entries.keys().filter(is_held).copied().collect();
         let (mut stored, mut mine) = (BTreeMap::new(), Vec::new());
-        for place in held {
-            let id = io.changes.entries[&place].id;
+        for key in held {
+            let id = io.changes.entries[&key].id;
             let progress: &Progress = stored.entry(id.segment).or_insert_with(|| self.stored_progress(io, id.segment));
             if progress.done().contains(id.number) {
-                self.submit(io, Record::Forgotten(place), None);
-            } else if self.sends(io, view, place) {
-                mine.push(place);
+                self.submit(io, Record::Forgotten(key), None);
+            } else if self.sends(io, view, key) {
+                mine.push(key);
             }
         }
-        let segments: BTreeSet<Segment> = mine.iter().map(|place| io.changes.entries[place].id.segment).collect();
+        let segments: BTreeSet<Segment> = mine.iter().map(|key| io.changes.entries[key].id.segment).collect();
         let mut ledger = std::mem::take(&mut self.sender.ledger);
         ledger.retain(|segment, is_unsaved| {
             segments.contains(&segment) || is_unsaved && self.sends(io, view, io.changes.progress[&segment])
@@ -138,13 +137,13 @@ impl Node {
         let ((delivery, on_its_way), now_ms) = (deliveries.entry(sink).or_default(), io.now_ms());
         for _ in 0..POSTS_IN_A_TICK {
             if let Some(answer) = on_its_way.take() {
-                for (place, outcome) in delivery.answered(answer, now_ms) {
-                    ledger.record(sink, io.changes.entries[&place].id, outcome, "");
+                for (key, outcome) in delivery.answered(answer, now_ms) {
+                    ledger.record(sink, io.changes.entries[&key].id, outcome, "");
                 }
                 io.changes.busy_until = io.changes.busy_until.max(delivery.not_before_ms() * 1000);
             }
-            let waits = |place: &KeyId| {
-                let EntryId { segment, number } = io.changes.entries[place].id;
+            let waits = |key: &KeyId| {
+                let EntryId { segment, number } = io.changes.entries[key].id;
                 !ledger.waiting(sink, segment, &Tally::from_iter([number])).is_empty()
             };
             let Some(batch) =
@@ -160,16 +159,16 @@ impl Node {
     }
 
     fn save_and_copy(&mut self, io: &mut Io, view: &View, mine: &[KeyId]) {
-        for entry in mine.iter().map(|place| &io.changes.entries[place]) {
+        for entry in mine.iter().map(|index_key| &io.changes.entries[index_key]) {
             self.sender.ledger.retire(entry.id.segment, &Tally::from_iter([entry.id.number]), &view.sinks);
         }
         let unsaved: Vec<_> =
             self.sender.ledger.unsaved().map(|(segment, progress)| (segment, progress.clone())).collect();
         for (segment, mut progress) in unsaved {
-            let place = io.changes.progress[&segment];
-            progress.merge(&progress_in(self.disk.newest.objects[usize::from(place)].as_deref()));
-            let object = self.version_of(io, place, progress.encode());
-            self.write_own(io, (place, object), Purpose::Save(segment, progress));
+            let index_key = io.changes.progress[&segment];
+            progress.merge(&progress_in(self.disk.newest.objects[usize::from(index_key)].as_deref()));
+            let object = self.version_of(io, index_key, progress.encode());
+            self.write_own(io, (index_key, object), Purpose::Save(segment, progress));
         }
         for (sink, key) in view.to_copy.iter().copied() {
             if self.sends(io, view, key) {
@@ -187,14 +186,14 @@ impl Node {
         }
     }
 
-    fn write_own(&mut self, io: &mut Io, (place, object): Logged, purpose: Purpose) {
+    fn write_own(&mut self, io: &mut Io, (key, object): Logged, purpose: Purpose) {
         let (view, now) = (self.view(io), io.queue.now());
-        let assignment = Self::assignment(&view, io.partition_of[usize::from(place)]);
-        let rules = assignment.writes(view.buckets[io.bucket_of[usize::from(place)]].numbers).map(rule).collect();
+        let assignment = Self::assignment(&view, io.partition_of[usize::from(key)]);
+        let rules = assignment.writes(view.buckets[io.bucket_of[usize::from(key)]].numbers).map(rule).collect();
         let core = Box::new(Write::new(self.id, rules, Arc::clone(&object), None, io.now_ms(), (now + BUDGET) / 1000));
-        let job = self.new_job(io, Job::new(Work::Own { core, place, purpose, epoch: assignment.epoch }));
+        let job = self.new_job(io, Job::new(Work::Own { core, key, purpose, epoch: assignment.epoch }));
         io.changes.busy_until = io.changes.busy_until.max(now);
-        self.submit(io, Record::Object(place, object), Some(Then::OwnHeld { job, round: 0 }));
+        self.submit(io, Record::Object(key, object), Some(Then::OwnHeld { job, round: 0 }));
         self.drive(io, job);
     }
 
@@ -203,15 +202,15 @@ impl Node {
         &mut self,
         io: &mut Io,
         (job, epoch): (u64, u64),
-        place: KeyId,
+        index_key: KeyId,
         purpose: Purpose,
         effect: write::Effect,
     ) {
         match (effect, purpose) {
             (write::Effect::Send { to, object, round }, _) => {
-                self.ask(io, to, job, epoch, Ask::Merge(place, object, round))
+                self.ask(io, to, job, epoch, Ask::Merge(index_key, object, round))
             }
-            (write::Effect::Hint { to }, _) => drop(self.hints.insert((to, place))),
+            (write::Effect::Hint { to }, _) => drop(self.hints.insert((to, index_key))),
             (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Save(segment, progress)) => {
                 self.sender.ledger.saved(segment, &progress)
             }

@@ -53,8 +53,8 @@ enum Asked {
     Objects,
 }
 
-fn bytes(place: KeyId) -> [u8; 2] {
-    place.to_le_bytes()
+fn bytes(key: KeyId) -> [u8; 2] {
+    key.to_le_bytes()
 }
 
 impl Node {
@@ -109,7 +109,7 @@ impl Node {
 
     fn tree(&self, io: &Io, other: NodeId, partition: PartitionId) -> Tree {
         let mut tree = Tree::default();
-        self.shared(io, other, partition).iter().for_each(|(place, print)| tree.add(&bytes(*place), *print));
+        self.shared(io, other, partition).iter().for_each(|(key, print)| tree.add(&bytes(*key), *print));
         tree
     }
 
@@ -122,7 +122,7 @@ impl Node {
         after: Option<KeyId>,
     ) -> Vec<(KeyId, u64)> {
         let mut all = self.shared(io, other, partition);
-        all.retain(|(place, _)| after.is_none_or(|after| *place > after) && leaves.has(&bytes(*place)));
+        all.retain(|(key, _)| after.is_none_or(|after| *key > after) && leaves.has(&bytes(*key)));
         all
     }
 
@@ -133,15 +133,15 @@ impl Node {
         }
         let mut root = Root { sum: 0, settled: true };
         for (number, of) in io.partition_of.iter().enumerate() {
-            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
+            let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if *of != partition {
                 continue;
             }
-            root.settled &= self.disk.is_durable(place);
+            root.settled &= self.disk.is_durable(key);
             if let Some(print) = self.disk.durable.print(number)
                 && self.shares(io, view, other, number)
             {
-                root.sum = root.sum.wrapping_add(merkle::entry(&bytes(place), print));
+                root.sum = root.sum.wrapping_add(merkle::entry(&bytes(key), print));
             }
         }
         Some(root)
@@ -160,17 +160,17 @@ impl Node {
                 page.truncate(PAGE);
                 Tell::Digests(page, more)
             }
-            Ask::DigestsOf(partition, places) if self.may_give(io, partition) => {
-                let digest = |place: KeyId| Some((place, self.newest_print(place)?));
-                Tell::Digests(places.into_iter().filter_map(digest).collect(), false)
+            Ask::DigestsOf(partition, keys) if self.may_give(io, partition) => {
+                let digest = |key: KeyId| Some((key, self.newest_print(key)?));
+                Tell::Digests(keys.into_iter().filter_map(digest).collect(), false)
             }
             _ => Tell::Refused(Why::NotYet),
         };
         self.tell(io, from, job, tell);
     }
 
-    fn newest_print(&self, place: KeyId) -> Option<u64> {
-        self.disk.newest.objects[usize::from(place)].as_deref().map(Object::fingerprint)
+    fn newest_print(&self, key: KeyId) -> Option<u64> {
+        self.disk.newest.objects[usize::from(key)].as_deref().map(Object::fingerprint)
     }
 
     /// What another owner holds of partitions.
@@ -222,11 +222,11 @@ impl Node {
             Effect::AskDigests { question, leaves, after } => {
                 (question, Asked::Digests(leaves, after), Ask::PageOfLeaves(partition, leaves, after))
             }
-            Effect::LookAgain { question, places } => {
-                (question, Asked::Again(places.clone()), Ask::DigestsOf(partition, places))
+            Effect::LookAgain { question, keys } => {
+                (question, Asked::Again(keys.clone()), Ask::DigestsOf(partition, keys))
             }
-            Effect::Bring { question, places } => (question, Asked::Objects, Ask::These(partition, places)),
-            Effect::Send { question, places } => return self.send_differing(io, other, partition, question, places),
+            Effect::Bring { question, keys } => (question, Asked::Objects, Ask::These(partition, keys)),
+            Effect::Send { question, keys } => return self.send_differing(io, other, partition, question, keys),
         };
         let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
         comparing.asked = asked;
@@ -257,31 +257,31 @@ impl Node {
                 self.compare_on(io, other, partition, |core, now_ms| core.leaves(question, differing, now_ms));
             }
             (Asked::Digests(leaves, after), Tell::Digests(theirs, more)) => {
-                let last = theirs.last().map(|(place, _)| *place).filter(|_| more);
+                let last = theirs.last().map(|(key, _)| *key).filter(|_| more);
                 let mut mine = self.in_leaves(io, other, partition, leaves, after);
-                mine.retain(|(place, _)| last.is_none_or(|last| *place <= last));
+                mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
                 self.compare_on(io, other, partition, |core, now_ms| {
                     core.digests(question, mine, theirs, last, now_ms)
                 });
             }
-            (Asked::Again(places), Tell::Digests(theirs, _)) => {
+            (Asked::Again(keys), Tell::Digests(theirs, _)) => {
                 let theirs: BTreeMap<KeyId, u64> = theirs.into_iter().collect();
-                let pair = |place: &KeyId| Pair { mine: self.newest_print(*place), theirs: theirs.get(place).copied() };
-                let now: BTreeMap<KeyId, Pair> = places.iter().map(|place| (*place, pair(place))).collect();
+                let pair = |key: &KeyId| Pair { mine: self.newest_print(*key), theirs: theirs.get(key).copied() };
+                let now: BTreeMap<KeyId, Pair> = keys.iter().map(|key| (*key, pair(key))).collect();
                 self.compare_on(io, other, partition, |core, now_ms| core.looked_again(question, &now, now_ms));
             }
             (Asked::Objects, Tell::Objects(objects, _)) => {
                 comparing.waits = objects.len();
                 comparing.done = 0;
                 let view = self.view(io);
-                for (place, object) in objects {
+                for (key, object) in objects {
                     let then = Then::Repaired { other, partition, question };
-                    io.repaired += u64::from(self.newest_print(place) != Some(object.fingerprint()));
+                    io.repaired += u64::from(self.newest_print(key) != Some(object.fingerprint()));
                     if Mutant::RepairOverwrites.is_on() {
-                        self.submit(io, Record::Object(place, object), Some(then));
+                        self.submit(io, Record::Object(key, object), Some(then));
                     } else {
-                        let kind = view.buckets[io.bucket_of[usize::from(place)]].kind;
-                        if !self.merge_for(io, place, &object, (kind, floor), then) {
+                        let kind = view.buckets[io.bucket_of[usize::from(key)]].kind;
+                        if !self.merge_for(io, key, &object, (kind, floor), then) {
                             return self.compare_on(io, other, partition, |core, _| core.refused(question));
                         }
                     }
@@ -308,12 +308,12 @@ impl Node {
         other: NodeId,
         partition: PartitionId,
         question: u64,
-        places: Vec<(KeyId, Option<u64>)>,
+        keys: Vec<(KeyId, Option<u64>)>,
     ) {
-        let here = |place: KeyId| self.disk.durable.objects[usize::from(place)].clone();
-        let differing: Vec<_> = places
+        let here = |key: KeyId| self.disk.durable.objects[usize::from(key)].clone();
+        let differing: Vec<_> = keys
             .into_iter()
-            .filter_map(|(place, theirs)| Some((place, here(place).filter(|mine| Some(mine.fingerprint()) != theirs)?)))
+            .filter_map(|(key, theirs)| Some((key, here(key).filter(|mine| Some(mine.fingerprint()) != theirs)?)))
             .collect();
         let Some(comparing) = self.repairs.comparing.get_mut(&(other, partition)) else { return };
         (comparing.waits, comparing.done) = (differing.len(), 0);
@@ -321,10 +321,10 @@ impl Node {
         if differing.is_empty() {
             return comparing.core.sent(question, 0, io.now_ms());
         }
-        for (place, object) in differing {
+        for (key, object) in differing {
             io.repaired += 1;
             let job = self.compare_job(io, Work::Mend { other, partition, question });
-            self.ask(io, other, job, epoch, Ask::Merge(place, object, 0));
+            self.ask(io, other, job, epoch, Ask::Merge(key, object, 0));
         }
     }
 

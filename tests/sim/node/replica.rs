@@ -30,19 +30,21 @@ impl Node {
         let view = self.view(io);
         let assignment = Self::assignment(&view, partition);
         match ask {
-            Ask::Prepare(place, ballot) => return self.vote(io, (from, job), (epoch, floor), place, ballot, None),
-            Ask::Accept(place, proposal) => {
+            Ask::Prepare(index_key, ballot) => {
+                return self.vote(io, (from, job), (epoch, floor), index_key, ballot, None);
+            }
+            Ask::Accept(index_key, proposal) => {
                 return self.vote(
                     io,
                     (from, job),
                     (epoch, floor),
-                    place,
+                    index_key,
                     cell::ballots(Some(&proposal)).1,
                     Some(proposal),
                 );
             }
-            Ask::HandOver(place, request, left_ms) => {
-                return self.take_over(io, ReplyTo::Node { node: from, job }, place, *request, left_ms);
+            Ask::HandOver(index_key, request, left_ms) => {
+                return self.take_over(io, ReplyTo::Node { node: from, job }, index_key, *request, left_ms);
             }
             _ => {}
         }
@@ -50,15 +52,15 @@ impl Node {
             return self.tell(io, from, job, Tell::Refused(Why::Stale));
         }
         match ask {
-            Ask::Merge(place, object, round) => {
-                let kind = view.buckets[io.bucket_of[usize::from(place)]].kind;
-                let then = Then::Held { epoch, to: from, job, place, round };
-                if !self.merge_for(io, place, &object, (kind, floor), then) {
+            Ask::Merge(index_key, object, round) => {
+                let kind = view.buckets[io.bucket_of[usize::from(index_key)]].kind;
+                let then = Then::Held { epoch, to: from, job, key: index_key, round };
+                if !self.merge_for(io, index_key, &object, (kind, floor), then) {
                     let mine = self.floors_of(partition);
                     self.tell_at(io, from, job, mine, Tell::Refused(Why::BelowFloor));
                 }
             }
-            Ask::Logged(place, entry, merge) => {
+            Ask::Logged(index_key, entry, merge) => {
                 let holds = |key: KeyId, value: &Object| {
                     self.disk.newest.objects[usize::from(key)]
                         .as_ref()
@@ -67,17 +69,17 @@ impl Node {
                 let is_overtaken = matches!(&*merge, Ask::Merge(key, value, _) if holds(*key, value));
                 if !(is_overtaken && Mutant::SkipTheEntryOfAnOvertakenWrite.is_on()) {
                     // The journal keeps its order, so the answer to the merge covers the entry.
-                    self.merge_here(io, place, &entry, (Kind::Siblings, floor));
+                    self.merge_here(io, index_key, &entry, (Kind::Siblings, floor));
                 }
                 self.answer(io, from, job, (epoch, floor), *merge);
             }
-            Ask::Digest(place) => {
-                let object = self.disk.durable.objects[usize::from(place)].as_ref();
+            Ask::Digest(index_key) => {
+                let object = self.disk.durable.objects[usize::from(index_key)].as_ref();
                 let digest = object.map(|object| (object.context.clone(), object.top()));
                 self.tell(io, from, job, Tell::Digest(digest));
             }
-            Ask::Object(place) => {
-                let object = self.disk.durable.objects[usize::from(place)].clone();
+            Ask::Object(index_key) => {
+                let object = self.disk.durable.objects[usize::from(index_key)].clone();
                 self.tell(io, from, job, Tell::Object(object));
             }
             Ask::Forward(wanted, budget) => {
@@ -92,13 +94,14 @@ impl Node {
                 self.page(io, from, job, partition, after, true);
             }
             Ask::PageOfDigests(partition, after) => self.page(io, from, job, partition, after, false),
-            Ask::These(partition, places) => {
+            Ask::These(partition, keys) => {
                 self.raise_floor(partition, floor);
                 if !self.may_give(io, partition) {
                     return self.tell(io, from, job, Tell::Refused(Why::NotYet));
                 }
-                let object = |place: KeyId| Some((place, self.disk.durable.objects[usize::from(place)].clone()?));
-                let objects = places.into_iter().filter_map(object).collect();
+                let object =
+                    |index_key: KeyId| Some((index_key, self.disk.durable.objects[usize::from(index_key)].clone()?));
+                let objects = keys.into_iter().filter_map(object).collect();
                 let mine = self.floors_of(partition);
                 self.tell_at(io, from, job, mine, Tell::Objects(objects, false));
             }
@@ -114,74 +117,74 @@ impl Node {
     pub(super) fn merge_for(
         &mut self,
         io: &mut Io,
-        place: KeyId,
+        key: KeyId,
         object: &Arc<Object>,
         (kind, floor): (Kind, u64),
         then: Then,
     ) -> bool {
-        if self.is_below_floor(io, place, floor) {
+        if self.is_below_floor(io, key, floor) {
             return false;
         }
-        let held = self.disk.newest.objects[usize::from(place)].as_ref();
+        let held = self.disk.newest.objects[usize::from(key)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
         // An answer may come after this node has given the key up. Nothing would remove that copy.
-        let (view, number) = (self.view(io), usize::from(place));
+        let (view, number) = (self.view(io), usize::from(key));
         let is_given_up = !matches!(then, Then::Held { .. })
             && view.layout.may_forget(self.id, io.partition_of[number], view.buckets[io.bucket_of[number]].numbers);
         let record = if is_given_up || held.is_some_and(|held| **held == merged) {
             Record::Barrier
         } else {
-            Record::Object(place, Arc::new(merged))
+            Record::Object(key, Arc::new(merged))
         };
         if Mutant::SkipTheFsync.is_on()
-            && let Then::Held { epoch, to, job, place, round } = then
+            && let Then::Held { epoch, to, job, key, round } = then
         {
             self.submit(io, record, None);
-            self.tell_held(io, epoch, to, job, place, round);
+            self.tell_held(io, epoch, to, job, key, round);
             return true;
         }
         self.submit(io, record, Some(then));
         true
     }
 
-    pub(super) fn is_below_floor(&self, io: &Io, place: KeyId, floor: u64) -> bool {
-        let holds_key = self.disk.newest.objects[usize::from(place)].is_some();
-        self.floors.get(&io.partition_of[usize::from(place)]).is_some_and(|own| own.refuses(floor, holds_key))
+    pub(super) fn is_below_floor(&self, io: &Io, key: KeyId, floor: u64) -> bool {
+        let holds_key = self.disk.newest.objects[usize::from(key)].is_some();
+        self.floors.get(&io.partition_of[usize::from(key)]).is_some_and(|own| own.refuses(floor, holds_key))
     }
 
     /// Merges an object into what is here; nobody waits for it. False as with [`Node::merge_for`].
     pub(super) fn merge_here(
         &mut self,
         io: &mut Io,
-        place: KeyId,
+        key: KeyId,
         object: &Arc<Object>,
         (kind, floor): (Kind, u64),
     ) -> bool {
-        if self.is_below_floor(io, place, floor) {
+        if self.is_below_floor(io, key, floor) {
             return false;
         }
-        let held = self.disk.newest.objects[usize::from(place)].as_ref();
+        let held = self.disk.newest.objects[usize::from(key)].as_ref();
         let merged = held.map_or_else(|| Object::clone(object), |held| merge::merge(held, object, kind));
         if held.is_none_or(|held| **held != merged) {
-            self.submit(io, Record::Object(place, Arc::new(merged)), None);
+            self.submit(io, Record::Object(key, Arc::new(merged)), None);
         }
         true
     }
 
     /// What was asked to be merged is durable.
-    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, place: KeyId, round: u32) {
+    pub(super) fn tell_held(&mut self, io: &mut Io, epoch: u64, to: NodeId, job: u64, key: KeyId, round: u32) {
         // While it became durable this node may have given the partition's new owners all that it had.
-        if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(place)]).is_too_late(epoch) {
+        if Self::assignment(io.log.view(self.view), io.partition_of[usize::from(key)]).is_too_late(epoch) {
             return self.tell(io, to, job, Tell::Refused(Why::Stale));
         }
-        let top = self.top(io, place);
+        let top = self.top(io, key);
         self.tell(io, to, job, Tell::Held(top, round));
     }
 
     /// What stands in an lww bucket's place.
-    pub(super) fn top(&self, io: &Io, place: KeyId) -> Option<(Stamp, Dot)> {
-        let kind = io.log.view(self.view).buckets[io.bucket_of[usize::from(place)]].kind;
-        let object = self.disk.newest.objects[usize::from(place)].as_ref().filter(|_| kind == Kind::Lww);
+    pub(super) fn top(&self, io: &Io, key: KeyId) -> Option<(Stamp, Dot)> {
+        let kind = io.log.view(self.view).buckets[io.bucket_of[usize::from(key)]].kind;
+        let object = self.disk.newest.objects[usize::from(key)].as_ref().filter(|_| kind == Kind::Lww);
         object.and_then(|object| object.top())
     }
 
@@ -199,13 +202,13 @@ impl Node {
         let view = self.view(io);
         let (assignment, mut found) = (Self::assignment(&view, partition), Vec::new());
         for (number, object) in self.disk.durable.objects.iter().enumerate() {
-            let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
+            let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
             if let Some(object) = object
                 && io.partition_of[number] == partition
-                && after.is_none_or(|after| place > after)
+                && after.is_none_or(|after| key > after)
                 && assignment.gives(self.id, to, view.buckets[io.bucket_of[number]].numbers)
             {
-                found.push((place, Arc::clone(object)));
+                found.push((key, Arc::clone(object)));
             }
         }
         let more = found.len() > PAGE;
@@ -213,7 +216,7 @@ impl Node {
         let tell = if whole {
             Tell::Objects(found, more)
         } else {
-            Tell::Digests(found.iter().map(|(place, object)| (*place, object.fingerprint())).collect(), more)
+            Tell::Digests(found.iter().map(|(key, object)| (*key, object.fingerprint())).collect(), more)
         };
         let mine = self.floors_of(partition);
         self.tell_at(io, to, job, mine, tell);
@@ -222,16 +225,16 @@ impl Node {
 
 /// None of a question about many.
 pub(super) fn partition_of(io: &Io, ask: &Ask) -> Option<PartitionId> {
-    let of = |place: KeyId| io.partition_of[usize::from(place)];
+    let of = |key: KeyId| io.partition_of[usize::from(key)];
     Some(match ask {
-        Ask::Prepare(place, _)
-        | Ask::Accept(place, _)
-        | Ask::HandOver(place, ..)
-        | Ask::Logged(place, ..)
-        | Ask::Merge(place, _, _)
-        | Ask::Digest(place)
-        | Ask::Object(place) => of(*place),
-        Ask::Forward(wanted, _) => of(wanted.place),
+        Ask::Prepare(key, _)
+        | Ask::Accept(key, _)
+        | Ask::HandOver(key, ..)
+        | Ask::Logged(key, ..)
+        | Ask::Merge(key, _, _)
+        | Ask::Digest(key)
+        | Ask::Object(key) => of(*key),
+        Ask::Forward(wanted, _) => of(wanted.key),
         Ask::PageOfObjects(partition, _)
         | Ask::PageOfDigests(partition, _)
         | Ask::These(partition, _)

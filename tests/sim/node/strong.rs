@@ -32,8 +32,8 @@ pub struct Proposers {
 }
 
 impl Node {
-    fn rules(&self, io: &Io, place: KeyId) -> (Rules, u64) {
-        let (view, number) = (self.view(io), usize::from(place));
+    fn rules(&self, io: &Io, key: KeyId) -> (Rules, u64) {
+        let (view, number) = (self.view(io), usize::from(key));
         let (assignment, numbers) =
             (Self::assignment(&view, io.partition_of[number]), view.buckets[io.bucket_of[number]].numbers);
         (
@@ -43,22 +43,22 @@ impl Node {
     }
 
     /// A device's request.
-    pub(super) fn strong_request(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, operation: Operation) {
+    pub(super) fn strong_request(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, operation: Operation) {
         let deadline_ms = io.now_ms() + BUDGET / 1000;
         if operation != Operation::Read {
-            return self.route(io, reply, place, operation.into(), deadline_ms);
+            return self.route(io, reply, key, operation.into(), deadline_ms);
         }
-        let (rules, epoch) = self.rules(io, place);
+        let (rules, epoch) = self.rules(io, key);
         let (owners, core) = (rules.owners(), FastRead::new(rules, io.now_ms()));
-        let job = self.new_job(io, Job { reply, ..Job::new(Work::FastRead { core, place, deadline_ms }) });
-        owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(place)));
+        let job = self.new_job(io, Job { reply, ..Job::new(Work::FastRead { core, key, deadline_ms }) });
+        owners.into_iter().for_each(|owner| self.ask(io, owner, job, epoch, Ask::Object(key)));
     }
 
-    fn route(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, deadline_ms: u64) {
-        if self.proposers.contended_until_ms.get(&place) > Some(&io.now_ms()) {
-            self.hand_over(io, reply, place, request, deadline_ms);
+    fn route(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, deadline_ms: u64) {
+        if self.proposers.contended_until_ms.get(&key) > Some(&io.now_ms()) {
+            self.hand_over(io, reply, key, request, deadline_ms);
         } else {
-            self.propose(io, reply, place, (request, deadline_ms), false);
+            self.propose(io, reply, key, (request, deadline_ms), false);
         }
     }
 
@@ -66,43 +66,43 @@ impl Node {
         &mut self,
         io: &mut Io,
         reply: ReplyTo,
-        place: KeyId,
+        key: KeyId,
         (request, deadline_ms): (Request, u64),
         stays: bool,
     ) {
-        let id = match self.proposers.jobs.get(&place) {
+        let id = match self.proposers.jobs.get(&key) {
             Some(id) => *id,
-            None => self.new_job(io, Job::new(Work::Propose { core: Box::default(), place })),
+            None => self.new_job(io, Job::new(Work::Propose { core: Box::default(), key })),
         };
-        self.proposers.jobs.insert(place, id);
+        self.proposers.jobs.insert(key, id);
         if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
             core.push(reply, request, deadline_ms, stays);
         }
         self.drive_proposer(io, id);
     }
 
-    fn hand_over(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, deadline_ms: u64) {
-        let (rules, epoch) = self.rules(io, place);
+    fn hand_over(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, deadline_ms: u64) {
+        let (rules, epoch) = self.rules(io, key);
         let is_live = |owner: &NodeId| io.lives[host_of(*owner)].1 && io.net.is_up(host_of(*owner), self.host);
         let Some(first) = rules.reads.owners.into_iter().find(is_live).filter(|first| *first != self.id) else {
-            return self.propose(io, reply, place, (request, deadline_ms), true);
+            return self.propose(io, reply, key, (request, deadline_ms), true);
         };
         io.strong.handed_over += 1;
-        let ask = Ask::HandOver(place, Box::new(request.clone()), deadline_ms.saturating_sub(io.now_ms()));
-        let job = self.new_job(io, Job { reply, ..Job::new(Work::HandOver { place, request, deadline_ms }) });
+        let ask = Ask::HandOver(key, Box::new(request.clone()), deadline_ms.saturating_sub(io.now_ms()));
+        let job = self.new_job(io, Job { reply, ..Job::new(Work::HandOver { key, request, deadline_ms }) });
         self.ask(io, first, job, epoch, ask);
     }
 
-    pub(super) fn take_over(&mut self, io: &mut Io, reply: ReplyTo, place: KeyId, request: Request, left_ms: u64) {
-        self.propose(io, reply, place, (request, io.now_ms() + left_ms), true);
+    pub(super) fn take_over(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, request: Request, left_ms: u64) {
+        self.propose(io, reply, key, (request, io.now_ms() + left_ms), true);
     }
 
-    fn start_of(&mut self, io: &Io, id: u64, place: KeyId) -> Start {
+    fn start_of(&mut self, io: &Io, id: u64, key: KeyId) -> Start {
         let ((rules, epoch), (floor, purged)) =
-            (self.rules(io, place), self.floors_of(io.partition_of[usize::from(place)]));
+            (self.rules(io, key), self.floors_of(io.partition_of[usize::from(key)]));
         self.jobs.entry(id).and_modify(|job| (job.epoch, job.floor) = (epoch, floor));
         self.proposers.dots += BATCH_MAX;
-        let promised = cell::ballots(self.disk.newest.objects[usize::from(place)].as_deref()).0.stamp;
+        let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref()).0.stamp;
         let name_ms = if io.tombstones { super::tombstones::MEMORY_MS } else { KEYED_OP_TTL.as_millis() as u64 };
         Start {
             rules,
@@ -114,36 +114,34 @@ impl Node {
     }
 
     fn drive_proposer(&mut self, io: &mut Io, id: u64) {
-        while let Some(Job { work: Work::Propose { core, place }, epoch, floor, .. }) = self.jobs.get_mut(&id) {
-            let (place, basis) = (*place, (*epoch, *floor));
+        while let Some(Job { work: Work::Propose { core, key }, epoch, floor, .. }) = self.jobs.get_mut(&id) {
+            let (key, basis) = (*key, (*epoch, *floor));
             match core.poll_effect() {
                 Some(Effect::Start) => {
-                    let start = self.start_of(io, id, place);
+                    let start = self.start_of(io, id, key);
                     if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
                         core.start(start, io.now_ms());
                     }
                 }
                 Some(Effect::Prepare { to, ballot }) => {
-                    to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(place, ballot)));
+                    to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot)));
                 }
                 Some(Effect::Accept { to, proposal, .. }) => {
                     io.strong.writers.extend(
                         proposal.siblings.get(2).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
                     );
-                    io.trace(|| {
-                        format!("n{} proposes for k{place} {}", self.id, crate::words::object(Some(&proposal)))
-                    });
+                    io.trace(|| format!("n{} proposes for k{key} {}", self.id, crate::words::object(Some(&proposal))));
                     to.into_iter()
-                        .for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Accept(place, Arc::clone(&proposal))));
+                        .for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Accept(key, Arc::clone(&proposal))));
                 }
                 Some(Effect::HandOver { ticket, request, deadline_ms }) => {
-                    self.proposers.contended_until_ms.insert(place, io.now_ms() + CONTENDED_MS);
-                    self.hand_over(io, ticket, place, request, deadline_ms);
+                    self.proposers.contended_until_ms.insert(key, io.now_ms() + CONTENDED_MS);
+                    self.hand_over(io, ticket, key, request, deadline_ms);
                 }
                 Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, end),
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
                 None => {
-                    self.proposers.jobs.remove(&place);
+                    self.proposers.jobs.remove(&key);
                     self.jobs.remove(&id);
                 }
             }
@@ -167,15 +165,15 @@ impl Node {
         let reply = job.reply.clone();
         match (&mut job.work, answer) {
             (Work::Propose { core, .. }, None) => core.handle_timeout(now_ms),
-            (Work::Propose { core, place }, Some((from, floor, tell))) => {
+            (Work::Propose { core, key }, Some((from, floor, tell))) => {
                 // An owner that does not serve names no ballot. The patience of the round covers that.
                 let Tell::Vote(ballot, input) = tell else { return };
                 core.handle(from, ballot, input, now_ms);
-                let partition = io.partition_of[usize::from(*place)];
+                let partition = io.partition_of[usize::from(*key)];
                 self.raise_floor(partition, floor);
             }
-            (Work::FastRead { core, place, deadline_ms }, answer) => {
-                let (place, deadline_ms) = (*place, *deadline_ms);
+            (Work::FastRead { core, key, deadline_ms }, answer) => {
+                let (key, deadline_ms) = (*key, *deadline_ms);
                 let verdict = match answer {
                     Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),
                     Some((from, ..)) => core.fails(from, now_ms),
@@ -184,7 +182,7 @@ impl Node {
                 let Some(verdict) = verdict else { return self.set_timer(io, id) };
                 self.jobs.remove(&id);
                 let Verdict::Chosen(object) = verdict else {
-                    return self.route(io, reply, place, Operation::Read.into(), deadline_ms);
+                    return self.route(io, reply, key, Operation::Read.into(), deadline_ms);
                 };
                 io.strong.short_reads += 1;
                 return self.end_request(
@@ -193,12 +191,12 @@ impl Node {
                     End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
                 );
             }
-            (Work::HandOver { place, request, deadline_ms }, answer) => {
-                let (place, again) = (*place, (request.clone(), *deadline_ms));
+            (Work::HandOver { key, request, deadline_ms }, answer) => {
+                let (key, again) = (*key, (request.clone(), *deadline_ms));
                 self.jobs.remove(&id);
                 return match answer {
                     Some((.., Tell::Decided(end))) => self.end_request(io, &reply, *end),
-                    Some(_) => self.propose(io, reply, place, again, true),
+                    Some(_) => self.propose(io, reply, key, again, true),
                     None => self.end_request(io, &reply, End::Unknown),
                 };
             }
@@ -213,16 +211,16 @@ impl Node {
         io: &mut Io,
         (to, job): (NodeId, u64),
         (epoch, floor): (u64, u64),
-        place: KeyId,
+        key: KeyId,
         ballot: Ballot,
         proposal: Option<Arc<Object>>,
     ) {
-        let partition = io.partition_of[usize::from(place)];
+        let partition = io.partition_of[usize::from(key)];
         let (own_floor, purged) = self.floors_of(partition);
-        if self.rules(io, place).1 > epoch || self.is_below_floor(io, place, floor) {
+        if self.rules(io, key).1 > epoch || self.is_below_floor(io, key, floor) {
             return self.tell_at(io, to, job, (own_floor, purged), Tell::Vote(ballot, Input::Outdated));
         }
-        let held = self.disk.newest.objects[usize::from(place)].as_deref();
+        let held = self.disk.newest.objects[usize::from(key)].as_deref();
         let decided: Result<(Arc<Object>, Input), Stamp> = match proposal {
             Some(proposal) => cell::accept(held, &proposal).map(|()| (proposal, Input::Accepted)),
             None => cell::promise(held, ballot, purged)
@@ -232,14 +230,12 @@ impl Node {
         match decided {
             Err(stamp) => self.tell(io, to, job, Tell::Vote(ballot, Input::Rejected(stamp))),
             Ok((object, input @ Input::Promised(_))) if Mutant::UnsyncedPromise.is_on() => {
-                self.submit(io, Record::Object(place, object), None);
+                self.submit(io, Record::Object(key, object), None);
                 self.tell(io, to, job, Tell::Vote(ballot, input));
             }
-            Ok((object, input)) => self.submit(
-                io,
-                Record::Object(place, object),
-                Some(Then::Voted { epoch, to, job, place, ballot, input }),
-            ),
+            Ok((object, input)) => {
+                self.submit(io, Record::Object(key, object), Some(Then::Voted { epoch, to, job, key, ballot, input }))
+            }
         }
     }
 
@@ -249,11 +245,11 @@ impl Node {
         io: &mut Io,
         (to, job): (NodeId, u64),
         epoch: u64,
-        place: KeyId,
+        key: KeyId,
         ballot: Ballot,
         input: Input,
     ) {
-        let is_late = Self::assignment(&self.view(io), io.partition_of[usize::from(place)]).is_too_late(epoch);
+        let is_late = Self::assignment(&self.view(io), io.partition_of[usize::from(key)]).is_too_late(epoch);
         self.tell(io, to, job, Tell::Vote(ballot, if is_late { Input::Outdated } else { input }));
     }
 }

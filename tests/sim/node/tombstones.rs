@@ -117,8 +117,8 @@ impl Node {
                 && assignment.is_owner(self.id, numbers)
                 && self.is_tombstone(io, object)
             {
-                let place = KeyId::try_from(number).unwrap_or(KeyId::MAX);
-                tombstones.entry(*partition).or_default().push((place, object.fingerprint()));
+                let key = KeyId::try_from(number).unwrap_or(KeyId::MAX);
+                tombstones.entry(*partition).or_default().push((key, object.fingerprint()));
             }
         }
         tombstones
@@ -222,12 +222,12 @@ impl Node {
         if !self.may_purge(&view, partition) {
             return self.tell(io, from, job, Tell::Refused(Why::NotYet));
         }
-        let agrees = |(place, print): &(KeyId, u64)| {
-            let numbers = view.buckets[io.bucket_of[usize::from(*place)]].numbers;
+        let agrees = |(key, print): &(KeyId, u64)| {
+            let numbers = view.buckets[io.bucket_of[usize::from(*key)]].numbers;
             let owned = Self::assignment(&view, partition).is_owner(self.id, numbers);
-            match &self.disk.newest.objects[usize::from(*place)] {
+            match &self.disk.newest.objects[usize::from(*key)] {
                 Some(object) if owned => {
-                    object.fingerprint() == *print && self.disk.is_durable(*place) && self.is_tombstone(io, object)
+                    object.fingerprint() == *print && self.disk.is_durable(*key) && self.is_tombstone(io, object)
                 }
                 Some(_) => false,
                 None => !owned,
@@ -261,20 +261,20 @@ impl Node {
     /// Removes what is unchanged; how many that is.
     fn remove(&mut self, io: &mut Io, tombstones: &[(KeyId, u64)], to: Option<(NodeId, u64)>) -> usize {
         let mut count = 0;
-        for (place, print) in tombstones {
-            let held = self.disk.newest.objects[usize::from(*place)].clone();
+        for (key, print) in tombstones {
+            let held = self.disk.newest.objects[usize::from(*key)].clone();
             if let Some(tombstone) = held.filter(|held| held.fingerprint() == *print) {
-                let checked = io.reference.purged(usize::from(*place), &tombstone);
+                let checked = io.reference.purged(usize::from(*key), &tombstone);
                 io.check(checked);
-                io.trace(|| format!("n{} lets the tombstone of k{place} go", self.id));
-                self.floors.entry(io.partition_of[usize::from(*place)]).or_default().enforce();
+                io.trace(|| format!("n{} lets the tombstone of k{key} go", self.id));
+                self.floors.entry(io.partition_of[usize::from(*key)]).or_default().enforce();
                 count += 1;
                 io.purged += 1;
-                io.purged_at.insert(usize::from(*place), io.queue.now());
+                io.purged_at.insert(usize::from(*key), io.queue.now());
                 if let Some(to) = to {
                     *self.purges.removing.entry(to).or_default() += 1;
                 }
-                self.submit(io, Record::Forgotten(*place), Some(Then::Purged { to }));
+                self.submit(io, Record::Forgotten(*key), Some(Then::Purged { to }));
             }
         }
         count

@@ -60,22 +60,22 @@ pub struct Program {
 }
 
 impl Program {
-    fn drop_key(&mut self, place: KeyId) {
-        self.cache.remove(&place);
-        *self.drops.entry(place).or_default() += 1;
+    fn drop_key(&mut self, key: KeyId) {
+        self.cache.remove(&key);
+        *self.drops.entry(key).or_default() += 1;
     }
 }
 
-fn key_of(place: KeyId) -> Blob {
-    Blob(place.to_be_bytes().to_vec().into())
+fn key_of(key: KeyId) -> Blob {
+    Blob(key.to_be_bytes().to_vec().into())
 }
 
-fn place_of(key: &[u8]) -> KeyId {
+fn index_key_of(key: &[u8]) -> KeyId {
     KeyId::from_be_bytes(key.try_into().expect("a key of this world"))
 }
 
 fn places(io: &Io, bucket: usize) -> Vec<KeyId> {
-    (0..).zip(&io.bucket_of).filter(|(_, of)| **of == bucket).map(|(place, _)| place).collect()
+    (0..).zip(&io.bucket_of).filter(|(_, of)| **of == bucket).map(|(key, _)| key).collect()
 }
 
 impl Node {
@@ -91,10 +91,10 @@ impl Node {
     }
 
     /// These keys have become durable.
-    pub(super) fn feed_keys(&mut self, io: &mut Io, places: &[KeyId]) {
-        for place in places {
-            if let Some(feed) = self.watch.feeds.get_mut(&io.bucket_of[usize::from(*place)]) {
-                feed.push(key_of(*place));
+    pub(super) fn feed_keys(&mut self, io: &mut Io, keys: &[KeyId]) {
+        for key in keys {
+            if let Some(feed) = self.watch.feeds.get_mut(&io.bucket_of[usize::from(*key)]) {
+                feed.push(key_of(*key));
             }
         }
         self.answer_waiting_polls(io);
@@ -152,7 +152,7 @@ impl Node {
         for bucket in 0..self.watch.buckets.len() {
             self.watch.buckets[bucket].tracker.tick(io.now_ms());
             self.drive_watch(io, bucket);
-            places(io, bucket).into_iter().for_each(|place| self.fill(io, place));
+            places(io, bucket).into_iter().for_each(|key| self.fill(io, key));
         }
     }
 
@@ -171,20 +171,20 @@ impl Node {
             match effect {
                 Effect::Reset => self.watch.buckets[bucket].audience.reset(|()| ()),
                 Effect::Read { key, reporter } => {
-                    let place = place_of(&key.0);
-                    self.read(io, ReplyTo::Tracker { place, reporter }, place, false);
+                    let index_key = place_of(&key.0);
+                    self.read(io, ReplyTo::Tracker { key: index_key, reporter }, index_key, false);
                 }
             }
         }
         self.run_program(io, bucket);
     }
 
-    pub(super) fn tracker_found(&mut self, io: &mut Io, place: KeyId, found: Result<Found, String>) {
-        let (bucket, key) = (io.bucket_of[usize::from(place)], key_of(place));
+    pub(super) fn tracker_found(&mut self, io: &mut Io, index_key: KeyId, found: Result<Found, String>) {
+        let (bucket, key) = (io.bucket_of[usize::from(index_key)], key_of(index_key));
         let context = found.ok().map(|found| found.map(|object| object.context.clone()).unwrap_or_default());
         let watched = &mut self.watch.buckets[bucket];
         if watched.tracker.read_ended(&key, context.as_ref(), io.now_ms()) {
-            watched.audience.publish(&key.0, (place, context.unwrap_or_default()), 1, io.now_ms(), |()| ());
+            watched.audience.publish(&key.0, (index_key, context.unwrap_or_default()), 1, io.now_ms(), |()| ());
         }
         self.drive_watch(io, bucket);
     }
@@ -198,41 +198,41 @@ impl Node {
                 Some(Next::Reset(number)) => {
                     io.trace(|| format!("n{} resets bucket {bucket}", self.id));
                     watched.seen = Some(number);
-                    places(io, bucket).into_iter().for_each(|place| program.drop_key(place));
+                    places(io, bucket).into_iter().for_each(|key| program.drop_key(key));
                 }
-                Some(Next::Event(number, (place, context))) => {
-                    io.trace(|| format!("n{} announces k{place} {context:?}", self.id));
+                Some(Next::Event(number, (key, context))) => {
+                    io.trace(|| format!("n{} announces k{key} {context:?}", self.id));
                     watched.seen = Some(number);
                     io.announced += 1;
-                    program.drop_key(place);
-                    program.announced.insert(place, context);
-                    self.fill(io, place);
+                    program.drop_key(key);
+                    program.announced.insert(key, context);
+                    self.fill(io, key);
                 }
             }
         }
     }
 
-    fn fill(&mut self, io: &mut Io, place: KeyId) {
+    fn fill(&mut self, io: &mut Io, key: KeyId) {
         let program = &mut self.watch.program;
-        if !program.cache.contains_key(&place) && !program.reading.contains_key(&place) {
+        if !program.cache.contains_key(&key) && !program.reading.contains_key(&key) {
             let began =
-                (program.drops.get(&place).copied().unwrap_or(0), program.announced.remove(&place).unwrap_or_default());
-            program.reading.insert(place, began);
-            self.read(io, ReplyTo::Program { place }, place, false);
+                (program.drops.get(&key).copied().unwrap_or(0), program.announced.remove(&key).unwrap_or_default());
+            program.reading.insert(key, began);
+            self.read(io, ReplyTo::Program { key }, key, false);
         }
     }
 
-    pub(super) fn program_found(&mut self, io: &mut Io, place: KeyId, found: Result<Found, String>) {
+    pub(super) fn program_found(&mut self, io: &mut Io, key: KeyId, found: Result<Found, String>) {
         let program = &mut self.watch.program;
-        let (Some((drops, announced)), Ok(found)) = (program.reading.remove(&place), found) else { return };
+        let (Some((drops, announced)), Ok(found)) = (program.reading.remove(&key), found) else { return };
         let context = found.as_ref().map(|object| object.context.clone()).unwrap_or_default();
         // A purge forgets the context of a deleted key.
-        if !context.includes(&announced) && !io.purged_at.contains_key(&usize::from(place)) {
-            let text = format!("n{} announced k{place} {announced:?}, and a read after it gave {context:?}", self.id);
+        if !context.includes(&announced) && !io.purged_at.contains_key(&usize::from(key)) {
+            let text = format!("n{} announced k{key} {announced:?}, and a read after it gave {context:?}", self.id);
             io.check(Err(Violation(Promise::Announced, text)));
         }
-        if program.drops.get(&place).copied().unwrap_or(0) == drops {
-            program.cache.insert(place, found);
+        if program.drops.get(&key).copied().unwrap_or(0) == drops {
+            program.cache.insert(key, found);
         }
     }
 }

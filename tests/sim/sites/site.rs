@@ -100,21 +100,21 @@ impl Site {
         self.state.birth.as_ref().expect("a site has begun").cluster
     }
 
-    fn place(&self, (bucket, key): Name) -> IndexKey {
+    fn index_key(&self, (bucket, key): Name) -> IndexKey {
         IndexKey::new(self.state.buckets[bucket].id, &Key::new(key.into()).expect("a short key"))
     }
 
     /// What a quorum read gives.
     fn read(&self, name: Name) -> Option<Object> {
-        let place = self.place(name);
-        let copies = self.machines.iter().filter_map(|machine| machine.objects.get(&place).cloned());
+        let key = self.index_key(name);
+        let copies = self.machines.iter().filter_map(|machine| machine.objects.get(&key).cloned());
         copies.reduce(|one, other| merge(&one, &other, kind_of(name.0)))
     }
 
     /// The sorted values and the ETag on each machine.
     pub fn copies(&self, name: Name, now_ms: u64) -> [(Vec<String>, String); 2] {
         self.machines.each_ref().map(|machine| {
-            let object = machine.objects.get(&self.place(name)).cloned().unwrap_or_default();
+            let object = machine.objects.get(&self.index_key(name)).cloned().unwrap_or_default();
             let bodies = object.siblings.iter().filter_map(|sibling| sibling.live(now_ms));
             let mut values: Vec<_> = bodies.map(|(_, body)| String::from_utf8_lossy(&body.0).into_owned()).collect();
             values.sort();
@@ -142,25 +142,25 @@ impl Site {
         let basis = if change == Change::PutBeside { Basis::Read(Some(Context::new())) } else { Basis::Current };
         let op = OpId(value as u128);
         let update = Update { kind, action, basis, condition: Condition::None, op, keyed: false, op_until_ms: None };
-        let place = self.place(name);
+        let key = self.index_key(name);
         let old = self.read(name);
-        let above = self.purged.get(&place.partition()).copied();
+        let above = self.purged.get(&key.partition()).copied();
         let coordinator = &mut self.machines[rng.below(2) as usize];
-        let counter = *coordinator.counters.entry(place.partition()).and_modify(|it| *it += 1).or_insert(1);
-        let actor = coordinator.actor.in_bucket(place.bucket());
+        let counter = *coordinator.counters.entry(key.partition()).and_modify(|it| *it += 1).or_insert(1);
+        let actor = coordinator.actor.in_bucket(key.bucket());
         let version = NewVersion { actor, counter, now_ms, behind_ms: 0, above, memory: MEMORY };
         let Outcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version) else {
             panic!("a write without a condition is refused")
         };
-        coordinator.objects.insert(place, object.clone());
+        coordinator.objects.insert(key, object.clone());
         self.store(name, &object);
         self.add_entry(name);
     }
 
     fn store(&mut self, name: Name, object: &Object) {
-        let place = self.place(name);
+        let key = self.index_key(name);
         for machine in &mut self.machines {
-            let held = machine.objects.entry(place.clone()).or_insert_with(|| object.clone());
+            let held = machine.objects.entry(key.clone()).or_insert_with(|| object.clone());
             *held = merge(held, object, kind_of(name.0));
         }
     }
@@ -198,7 +198,7 @@ impl Site {
 
     /// False if the object was read before a purge here.
     pub fn merge(&mut self, name: Name, object: &Object, floors: &Floors) -> bool {
-        let partition = self.place(name).partition();
+        let partition = self.index_key(name).partition();
         let is_held = self.read(name).is_some();
         let is_fresh = floors.of(partition, 0).is_some_and(|floor| !self.floor(partition).refuses(floor, is_held));
         if is_fresh {
@@ -209,7 +209,7 @@ impl Site {
     }
 
     pub fn purge(&mut self, name: Name, now_ms: u64) -> bool {
-        let place = self.place(name);
+        let key = self.index_key(name);
         let is_linked = self.state.site_link().is_some();
         let is_unsent = self.is_copying || self.log.iter().any(|entry| entry.name == name);
         let may_go = |object: &Object| {
@@ -219,10 +219,10 @@ impl Site {
         let Some((stamp, _)) = self.read(name).filter(may_go).and_then(|tombstone| tombstone.top()) else {
             return false;
         };
-        let floor = self.floors.entry(place.partition()).or_default();
+        let floor = self.floors.entry(key.partition()).or_default();
         floor.raise(floor.get() + 1);
-        self.purged.entry(place.partition()).and_modify(|highest| *highest = stamp.max(*highest)).or_insert(stamp);
-        self.machines.iter_mut().for_each(|machine| drop(machine.objects.remove(&place)));
+        self.purged.entry(key.partition()).and_modify(|highest| *highest = stamp.max(*highest)).or_insert(stamp);
+        self.machines.iter_mut().for_each(|machine| drop(machine.objects.remove(&key)));
         self.forgotten.extend((!is_linked).then_some(name));
         true
     }

@@ -19,7 +19,7 @@ pub const FIRST: usize = 2 * KEYS;
 
 #[derive(Debug, Clone)]
 struct Request {
-    place: usize,
+    key: usize,
     op: OpId,
     /// None for a read.
     amount: Option<i64>,
@@ -45,16 +45,16 @@ impl World {
         }
         let (now, rng) = (self.io.queue.now(), &mut self.io.rng);
         let unread = self.last_reads.iter().position(|read| !*read);
-        let (place, amount) = match unread {
+        let (key, amount) = match unread {
             _ if self.clients[client].doing.is_some() => return false,
-            Some(place @ FIRST..) if self.calm && now > ROUGH + LAST_READS => (place, None),
+            Some(key @ FIRST..) if self.calm && now > ROUGH + LAST_READS => (key, None),
             _ if self.calm && now > ROUGH + LAST_READS || rng.chance(700_000) => return false,
             _ => (FIRST + rng.below(2) as usize, rng.chance(700_000).then(|| rng.below(100) as i64 - 60)),
         };
         let op = OpId(self.next_op);
         self.next_op += 1;
-        self.balances.payments.extend(amount.map(|amount| (op, (place, amount, None))));
-        self.send_request(client, Request { place, op, amount, began: now, tries: 0, is_doubtful: false });
+        self.balances.payments.extend(amount.map(|amount| (op, (key, amount, None))));
+        self.send_request(client, Request { key, op, amount, began: now, tries: 0, is_doubtful: false });
         true
     }
 
@@ -66,7 +66,7 @@ impl World {
                 Patch::of_operations(json!({ "balance": { "add": amount, "least": 0 } }).to_string().as_bytes());
             Operation::Write { action: Action::Patch(patch.expect("a patch")), condition: Condition::None, name }
         });
-        self.send_strong(client, request.place, operation);
+        self.send_strong(client, request.key, operation);
         request.tries += 1;
         self.balances.under_way.insert(client, request);
     }
@@ -79,7 +79,7 @@ impl World {
             End::Done(Outcome::Found(found)) => {
                 let shown: Option<Value> = found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
                 self.io.check(self.balances.check(&request, shown.map_or(Some(0), |shown| shown["balance"].as_i64())));
-                self.last_reads[request.place] |= self.calm && now > ROUGH + LAST_READS;
+                self.last_reads[request.key] |= self.calm && now > ROUGH + LAST_READS;
             }
             End::Done(Outcome::Written { .. }) => {
                 self.balances.payments.entry(request.op).and_modify(|(.., acked)| *acked = Some(now));
@@ -103,7 +103,7 @@ impl Balances {
     /// A payment that was acknowledged before the read counts exactly once, and any other at most once.
     fn check(&self, read: &Request, shown: Option<i64>) -> Result<(), Violation> {
         let (mut least, mut most) = (0, 0);
-        for (_, amount, acked) in self.payments.values().filter(|(place, ..)| *place == read.place) {
+        for (_, amount, acked) in self.payments.values().filter(|(key, ..)| *key == read.key) {
             let is_certain = acked.is_some_and(|at| at < read.began);
             least += if is_certain { *amount } else { 0.min(*amount) };
             most += if is_certain { *amount } else { 0.max(*amount) };
@@ -113,7 +113,7 @@ impl Balances {
         }
         Err(Violation(
             Promise::Bounded,
-            format!("k{} has {shown:?}, and its payments give {least} to {most}", read.place),
+            format!("k{} has {shown:?}, and its payments give {least} to {most}", read.key),
         ))
     }
 }

@@ -16,16 +16,16 @@ fn values(object: Option<&Object>) -> Vec<Dot> {
 
 impl World {
     /// Each key gets its last write while things still go wrong, or a later write would hide a lost event.
-    pub(super) fn is_left_alone(&self, place: usize) -> bool {
-        (self.io.is_watched || self.has_sinks) && self.io.queue.now() > ROUGH - (place % KEYS) as Us * 2_000_000
+    pub(super) fn is_left_alone(&self, key: usize) -> bool {
+        (self.io.is_watched || self.has_sinks) && self.io.queue.now() > ROUGH - (key % KEYS) as Us * 2_000_000
     }
 
     /// Compares each entry with what the owners of its key hold together.
     pub(super) fn check_caches(&mut self) {
         let view = self.io.log.last().clone();
         for node in &self.nodes {
-            for (place, cached) in &node.watch.program.cache {
-                let number = usize::from(*place);
+            for (key, cached) in &node.watch.program.cache {
+                let number = usize::from(*key);
                 let bucket = &view.buckets[self.io.bucket_of[number]];
                 let owners = view.layout.assignment(self.io.partition_of[number]).reads(bucket.numbers).owners;
                 let held = self
@@ -39,7 +39,7 @@ impl World {
                     let (cached, truth) = (words::object(cached.as_deref()), words::object(truth.as_ref()));
                     self.io.check(Err(Violation(
                         Promise::Fresh,
-                        format!("n{} caches k{place} as {cached}, and it is {truth}", node.id),
+                        format!("n{} caches k{key} as {cached}, and it is {truth}", node.id),
                     )));
                 }
             }

@@ -46,27 +46,27 @@ impl World {
         doing.keyed &= !self.is_crowded();
         if self.has_maps {
             // One record of each map, so that writes meet.
-            doing.place -= doing.place % super::KEYS;
+            doing.key -= doing.key % super::KEYS;
         }
         let now = self.io.queue.now();
         if self.calm && now > crate::world::ROUGH + LAST_READS {
             // Everything is well for long: each key is read once more.
             match self.last_reads.iter().position(|read| !*read) {
-                Some(place) => (doing.place, doing.intent, doing.basis) = (place, Intent::Read, None),
+                Some(key) => (doing.key, doing.intent, doing.basis) = (key, Intent::Read, None),
                 None => return,
             }
         }
         if self.has_maps {
-            (doing.place, doing.basis) = (doing.place % super::balances::FIRST, None);
+            (doing.key, doing.basis) = (doing.key % super::balances::FIRST, None);
         }
-        if self.is_left_alone(doing.place) {
+        if self.is_left_alone(doing.key) {
             (doing.intent, doing.basis) = (Intent::Read, None);
         }
         match doing.intent {
-            Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.place)),
+            Intent::Read => doing.began = Some(self.io.reference.read_begins(now, doing.key)),
             Intent::Put | Intent::Delete => {
                 let basis = doing.basis.clone().unwrap_or_default();
-                self.io.reference.write_begins(now, doing.place, op, &basis, matches!(doing.intent, Intent::Delete));
+                self.io.reference.write_begins(now, doing.key, op, &basis, matches!(doing.intent, Intent::Delete));
             }
         }
         self.clients[client].doing = Some(doing);
@@ -95,16 +95,16 @@ impl World {
         let turn = device.turn;
         let Some(doing) = &mut device.doing else { return };
         doing.tries += 1;
-        let place = KeyId::try_from(doing.place).unwrap_or_default();
+        let key = KeyId::try_from(doing.key).unwrap_or_default();
         let word = match doing.intent {
-            Intent::Read => Word::Read { client, turn, place, all: false },
+            Intent::Read => Word::Read { client, turn, key, all: false },
             Intent::Put | Intent::Delete => {
                 let delete = matches!(doing.intent, Intent::Delete);
-                let wanted = Wanted { place, op: doing.op, keyed: doing.keyed, basis: doing.basis.clone(), delete };
+                let wanted = Wanted { key, op: doing.op, keyed: doing.keyed, basis: doing.basis.clone(), delete };
                 Word::Write { client, turn, wanted: Box::new(wanted) }
             }
         };
-        let text = format!("c{client} asks n{}: {:?} k{} {:?}", host + 1, doing.intent, doing.place, doing.op);
+        let text = format!("c{client} asks n{}: {:?} k{} {:?}", host + 1, doing.intent, doing.key, doing.op);
         self.io.trace(|| text);
         let here = self.nodes.len() + client;
         if self.io.lives[host].1 {
@@ -124,7 +124,7 @@ impl World {
         self.io.trace(|| format!("c{client}: {why}"));
         let Some(doing) = &self.clients[client].doing else { return };
         if self.io.faults.enabled().is_empty() && self.io.queue.now() > FORMED {
-            let text = format!("{:?} of k{} was not answered with `ok`: {why}", doing.op, doing.place);
+            let text = format!("{:?} of k{} was not answered with `ok`: {why}", doing.op, doing.key);
             return self.io.check(Err(Violation(Promise::Answered, text)));
         }
         // What may have been done is asked for again only under its name.
@@ -139,7 +139,7 @@ impl World {
     fn repeat_late(&mut self, client: usize, doing: &Doing) {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let wanted = Wanted {
-            place: KeyId::try_from(doing.place).unwrap_or_default(),
+            key: KeyId::try_from(doing.key).unwrap_or_default(),
             op: doing.op,
             keyed: true,
             basis: doing.basis.clone(),
@@ -177,28 +177,28 @@ impl World {
         match word {
             Word::Found { found: Ok(found), .. } => {
                 let Some(began) = &doing.began else { return };
-                let checked = self.io.reference.read_ends(now, doing.place, began, found.as_deref());
-                self.io.trace(|| format!("c{client} found k{} {}", doing.place, words::object(found.as_deref())));
+                let checked = self.io.reference.read_ends(now, doing.key, began, found.as_deref());
+                self.io.trace(|| format!("c{client} found k{} {}", doing.key, words::object(found.as_deref())));
                 self.io.check(checked);
                 if found.as_ref().is_some_and(|object| object.live(0).next().is_none())
-                    && self.io.purged_at.get(&doing.place).is_some_and(|at| now < at + REMOVAL_TIME)
+                    && self.io.purged_at.get(&doing.key).is_some_and(|at| now < at + REMOVAL_TIME)
                 {
                     self.io.read_while_purged += u64::from(now > self.disturbed_at);
                     self.disturbed_at = self.disturbed_at.max(now);
                 }
-                self.clients[client].seen[doing.place] = found.map(|object| object.context.clone());
+                self.clients[client].seen[doing.key] = found.map(|object| object.context.clone());
                 if self.calm && now > crate::world::ROUGH + LAST_READS {
-                    self.last_reads[doing.place] = true;
+                    self.last_reads[doing.key] = true;
                 }
                 self.done(client);
             }
             Word::Found { found: Err(why), .. } => self.try_again(client, &why),
             Word::Became { ended: Ended::Ok(context), .. } => {
-                let checked = self.io.reference.write_acked(now, doing.place, doing.op);
+                let checked = self.io.reference.write_acked(now, doing.key, doing.op);
                 self.io.check(checked);
                 self.io.trace(|| format!("c{client}: {:?} is done", doing.op));
                 self.acked += 1;
-                self.clients[client].seen[doing.place] = Some(context);
+                self.clients[client].seen[doing.key] = Some(context);
                 if doing.keyed && self.io.rng.chance(100_000) {
                     self.repeat_late(client, &doing);
                 }
@@ -208,7 +208,7 @@ impl World {
                 // Often a device takes the first no for an answer.
                 let last = doing.tries >= TRIES || self.io.rng.chance(333_333);
                 if last && !doing.perhaps_done && why != "not there" {
-                    let checked = self.io.reference.write_failed(doing.place, doing.op);
+                    let checked = self.io.reference.write_failed(doing.key, doing.op);
                     self.io.check(checked);
                     return self.done(client);
                 }

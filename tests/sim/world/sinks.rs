@@ -47,17 +47,17 @@ impl World {
 
     pub(super) fn check_deliveries(&self) -> Result<(), Violation> {
         let log = &self.io.changes;
-        let copies = |place: u16| {
-            self.nodes.iter().filter_map(move |node| node.disk.durable.objects[usize::from(place)].as_deref())
+        let copies = |index_key: u16| {
+            self.nodes.iter().filter_map(move |node| node.disk.durable.objects[usize::from(index_key)].as_deref())
         };
         let progress: BTreeMap<_, _> =
-            log.progress.iter().map(|(segment, place)| (*segment, progress_in(copies(*place)))).collect();
+            log.progress.iter().map(|(segment, index_key)| (*segment, progress_in(copies(*index_key)))).collect();
         let outcome = |sink, entry: &Entry| progress[&entry.id.segment].outcome(sink, entry.id.number);
         let (nothing, broken) = (BTreeSet::new(), |promise, text| Err(Violation(promise, text)));
         for sink in SINKS {
             let table = log.receivers.get(&sink).map_or(&nothing, |receiver| &receiver.table);
-            let is_there = |(place, entry): &(&u16, &Entry)| {
-                table.contains(&entry.id) || entry.is_poison(sink) && copies(**place).count() > 0
+            let is_there = |(index_key, entry): &(&u16, &Entry)| {
+                table.contains(&entry.id) || entry.is_poison(sink) && copies(**index_key).count() > 0
             };
             let arrived: Vec<&Entry> = log.entries.iter().filter(is_there).map(|(_, entry)| entry).collect();
             for (key, op, dot) in &log.acked {
@@ -76,26 +76,27 @@ impl World {
                     return broken(Promise::Balance, format!("no progress shows that {sink:?} got {op:?} of k{key}"));
                 }
             }
-            for (place, entry) in &log.entries {
+            for (index_key, entry) in &log.entries {
                 let is_true = match outcome(sink, entry) {
                     Some(Outcome::Delivered) => table.contains(&entry.id),
                     Some(Outcome::Parked) => entry.is_poison(sink),
                     Some(Outcome::Dropped) => false,
-                    None => !entry.addressees.include(sink) || copies(*place).count() == 0,
+                    None => !entry.addressees.include(sink) || copies(*index_key).count() == 0,
                 };
                 if !is_true {
                     return broken(
                         Promise::Balance,
-                        format!("entry k{place} stands as {:?} at {sink:?}", outcome(sink, entry)),
+                        format!("entry k{index_key} stands as {:?} at {sink:?}", outcome(sink, entry)),
                     );
                 }
             }
         }
-        let kept = log.entries.iter().find(|(place, entry)| !entry.is_poison(SINKS[0]) && copies(**place).count() > 0);
-        kept.map_or(Ok(()), |(place, _)| {
-            let holds = |node: &&Node| node.disk.durable.objects[usize::from(*place)].is_some();
+        let kept =
+            log.entries.iter().find(|(index_key, entry)| !entry.is_poison(SINKS[0]) && copies(**index_key).count() > 0);
+        kept.map_or(Ok(()), |(index_key, _)| {
+            let holds = |node: &&Node| node.disk.durable.objects[usize::from(*index_key)].is_some();
             let holders: Vec<_> = self.nodes.iter().filter(holds).map(|node| node.id.0).collect();
-            broken(Promise::Well, format!("entry k{place} is delivered, and still takes space on {holders:?}"))
+            broken(Promise::Well, format!("entry k{index_key} is delivered, and still takes space on {holders:?}"))
         })
     }
 }

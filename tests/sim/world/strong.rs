@@ -22,7 +22,7 @@ const TURN: Us = 2_500_000;
 /// A request under way.
 #[derive(Debug, Clone)]
 pub struct Wish {
-    place: usize,
+    key: usize,
     operation: Operation,
     step: Step,
     tries: u32,
@@ -57,11 +57,11 @@ impl World {
         let rng = &mut self.io.rng;
         // One key with three owners and one with five.
         let turn = if self.io.tombstones { (now / TURN % 3) as usize } else { 0 };
-        let place = match is_last {
+        let key = match is_last {
             true => self.last_reads.iter().position(|read| !*read)?,
             false => *rng.pick(&[turn, keys - 1 - turn]),
         };
-        let seen: Option<(OpId, Dot)> = self.last_seen.get(&place).copied().flatten();
+        let seen: Option<(OpId, Dot)> = self.last_seen.get(&key).copied().flatten();
         let if_unchanged = (
             seen.map_or(Condition::Absent, |(_, dot)| Condition::Matches(vec![etag(dot)])),
             Some(seen.map(|(op, _)| op)),
@@ -70,7 +70,7 @@ impl World {
         let ((condition, expects), writes) = match rng.below(20) {
             kind if kind < 8 || is_last => {
                 let step = Step { began: now, ended: None, expects: None, writes: None };
-                return Some(Wish { place, operation: Operation::Read, step, tries: 0, is_doubtful: false });
+                return Some(Wish { key, operation: Operation::Read, step, tries: 0, is_doubtful: false });
             }
             _ if deletes => ((Condition::None, None), None),
             8..16 => (if_unchanged, Some(op)),
@@ -85,13 +85,7 @@ impl World {
         // A name is remembered for longer than tombstones are kept here, and a crowd has more than a key remembers.
         let name = (rng.chance(300_000) && !self.io.tombstones && !is_crowded).then_some(op);
         let step = Step { began: now, ended: None, expects, writes: Some(writes) };
-        Some(Wish {
-            place,
-            operation: Operation::Write { action, condition, name },
-            step,
-            tries: 0,
-            is_doubtful: false,
-        })
+        Some(Wish { key, operation: Operation::Write { action, condition, name }, step, tries: 0, is_doubtful: false })
     }
 
     pub(super) fn strong_turn(&mut self, client: usize) {
@@ -102,21 +96,21 @@ impl World {
     }
 
     fn send_wish(&mut self, client: usize, mut wish: Wish) {
-        self.io.trace(|| format!("c{client} wishes for k{}: {:?}", wish.place, wish.step));
-        self.send_strong(client, wish.place, wish.operation.clone());
+        self.io.trace(|| format!("c{client} wishes for k{}: {:?}", wish.key, wish.step));
+        self.send_strong(client, wish.key, wish.operation.clone());
         wish.tries += 1;
         self.wishes.insert(client, wish);
     }
 
     /// Sends an operation to any node that runs.
-    pub(super) fn send_strong(&mut self, client: usize, place: usize, operation: Operation) {
+    pub(super) fn send_strong(&mut self, client: usize, key: usize, operation: Operation) {
         let hosts: Vec<usize> = (0..self.nodes.len()).filter(|host| self.io.lives[*host].1).collect();
         self.clients[client].turn += 1;
-        let (turn, place) = (self.clients[client].turn, place as KeyId);
+        let (turn, key) = (self.clients[client].turn, key as KeyId);
         if !hosts.is_empty() {
             let host = *self.io.rng.pick(&hosts);
-            self.io.trace(|| format!("c{client} asks n{} about k{place}", host + 1));
-            let (word, delay) = (Word::Strong { client, turn, place, operation }, self.io.rng.within(50, 500));
+            self.io.trace(|| format!("c{client} asks n{} about k{key}", host + 1));
+            let (word, delay) = (Word::Strong { client, turn, key, operation }, self.io.rng.within(50, 500));
             self.io.queue.after(delay, Event::Word { to: host, life: self.io.lives[host].0, word });
         }
         self.io.queue.after(PATIENCE, Event::Client { client, turn });
@@ -124,8 +118,8 @@ impl World {
 
     pub(super) fn strong_end(&mut self, client: usize, end: End) {
         let Some(mut wish) = self.wishes.remove(&client) else { return };
-        let (now, place) = (self.io.queue.now(), wish.place);
-        self.io.trace(|| format!("c{client} hears of k{place}: {end:?}"));
+        let (now, key) = (self.io.queue.now(), wish.key);
+        self.io.trace(|| format!("c{client} hears of k{key}: {end:?}"));
         let ended = Step { ended: Some(now), ..wish.step };
         let may_repeat = !matches!(wish.operation, Operation::Write { name: None, .. }) || end == End::Failed;
         wish.is_doubtful |= end == End::Unknown;
@@ -134,13 +128,13 @@ impl World {
             End::Done(Outcome::Found(found)) => {
                 let seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
 
-                self.last_seen.insert(place, seen);
-                self.last_reads[place] |= self.calm && now > ROUGH + LAST_READS;
+                self.last_seen.insert(key, seen);
+                self.last_reads[key] |= self.calm && now > ROUGH + LAST_READS;
                 steps.push(Step { expects: Some(seen.map(|(op, _)| op)), ..ended });
             }
             End::Done(Outcome::Written { dot, .. }) => {
                 self.io.strong.writers.extend(ended.writes.flatten().map(|op| (dot, op)));
-                self.last_seen.insert(place, ended.writes.flatten().map(|op| (op, dot)));
+                self.last_seen.insert(key, ended.writes.flatten().map(|op| (op, dot)));
                 (self.acked, wish.is_doubtful) = (self.acked + 1, false);
                 steps.push(ended);
             }
@@ -150,7 +144,7 @@ impl World {
                 if expects.is_some() && expects == ended.expects {
                     return self.io.check(Err(Violation(
                         Promise::Linearizable,
-                        format!("{ended:?} of k{place} was refused, and its condition held"),
+                        format!("{ended:?} of k{key} was refused, and its condition held"),
                     )));
                 }
                 steps.push(Step { expects, writes: None, ..ended });
@@ -158,21 +152,21 @@ impl World {
             End::Failed | End::Unknown if self.is_crowded() && wish.step.began > FORMED => {
                 return self
                     .io
-                    .check(Err(Violation(Promise::Answered, format!("{:?} of k{place} got {end:?}", wish.step))));
+                    .check(Err(Violation(Promise::Answered, format!("{:?} of k{key} got {end:?}", wish.step))));
             }
             End::Failed | End::Unknown if may_repeat && wish.tries < TRIES => return self.send_wish(client, wish),
             End::Failed | End::Unknown => {}
         }
         steps.extend(wish.is_doubtful.then_some(wish.step));
-        self.io.strong.steps.entry(place).or_default().extend(steps);
+        self.io.strong.steps.entry(key).or_default().extend(steps);
         self.io.reference.checked += 1;
         self.done(client);
     }
 
     pub(super) fn check_histories(&mut self) -> Result<(), Violation> {
         let mut histories = std::mem::take(&mut self.io.strong.steps);
-        self.wishes.values().for_each(|wish| histories.entry(wish.place).or_default().push(wish.step));
-        let flaw = histories.iter().find_map(|(place, steps)| Some(format!("k{place}: {}", find_flaw(steps)?)));
+        self.wishes.values().for_each(|wish| histories.entry(wish.key).or_default().push(wish.step));
+        let flaw = histories.iter().find_map(|(key, steps)| Some(format!("k{key}: {}", find_flaw(steps)?)));
         flaw.map_or(Ok(()), |flaw| Err(Violation(Promise::Linearizable, flaw)))
     }
 }

@@ -72,7 +72,7 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.digests(3, [(5, 50)], [], None, 3);
     assert_eq!((compare.poll_effect(), compare.poll_timeout()), (None, 3 + LOOK_AGAIN_MS));
     compare.handle_timeout(3 + LOOK_AGAIN_MS);
-    assert_eq!(compare.poll_effect(), Some(Effect::LookAgain { question: 4, places: vec![2, 3, 4, 5] }));
+    assert_eq!(compare.poll_effect(), Some(Effect::LookAgain { question: 4, keys: vec![2, 3, 4, 5] }));
     let pair = |mine, theirs| Pair { mine, theirs };
     let now = BTreeMap::from([
         (2, pair(Some(20), Some(21))),
@@ -81,9 +81,9 @@ fn what_differs_twice_is_brought_and_sent() {
         (5, pair(Some(50), None)),
     ]);
     compare.looked_again(4, &now, 9);
-    assert_eq!(compare.poll_effect(), Some(Effect::Bring { question: 5, places: vec![2, 4] }));
+    assert_eq!(compare.poll_effect(), Some(Effect::Bring { question: 5, keys: vec![2, 4] }));
     compare.brought(5, 2, 10);
-    assert_eq!(compare.poll_effect(), Some(Effect::Send { question: 6, places: vec![(2, Some(21)), (5, None)] }));
+    assert_eq!(compare.poll_effect(), Some(Effect::Send { question: 6, keys: vec![(2, Some(21)), (5, None)] }));
     compare.sent(6, 2, 11);
     assert_eq!(compare.outcome(), Some(Ended { differing: 3, brought: 2, sent: 2 }));
 }
@@ -117,13 +117,13 @@ struct Two([BTreeMap<u8, u64>; 2]);
 impl Two {
     fn tree(&self, side: usize) -> Tree {
         let mut tree = Tree::default();
-        self.0[side].iter().for_each(|(place, what)| tree.add(&[*place], *what));
+        self.0[side].iter().for_each(|(key, what)| tree.add(&[*key], *what));
         tree
     }
 
     fn page(&self, side: usize, leaves: Leaves, after: Option<u8>) -> Vec<(u8, u64)> {
-        let of = |(place, what): (&u8, &u64)| (*place, *what);
-        let behind = |(place, _): &(u8, u64)| after.is_none_or(|after| *place > after) && leaves.has(&[*place]);
+        let of = |(key, what): (&u8, &u64)| (*key, *what);
+        let behind = |(key, _): &(u8, u64)| after.is_none_or(|after| *key > after) && leaves.has(&[*key]);
         self.0[side].iter().map(of).filter(behind).collect()
     }
 
@@ -143,33 +143,31 @@ impl Two {
                     let last = (theirs.len() > page).then(|| theirs[page - 1].0);
                     theirs.truncate(page);
                     let mut mine = self.page(0, leaves, after);
-                    mine.retain(|(place, _)| last.is_none_or(|last| *place <= last));
+                    mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
                     compare.digests(question, mine, theirs, last, now_ms);
                 }
-                Some(Effect::LookAgain { question, places }) => {
-                    let pair = |place: &u8| Pair {
-                        mine: self.0[0].get(place).copied(),
-                        theirs: self.0[1].get(place).copied(),
-                    };
-                    let now = places.iter().map(|place| (*place, pair(place))).collect();
+                Some(Effect::LookAgain { question, keys }) => {
+                    let pair =
+                        |key: &u8| Pair { mine: self.0[0].get(key).copied(), theirs: self.0[1].get(key).copied() };
+                    let now = keys.iter().map(|key| (*key, pair(key))).collect();
                     compare.looked_again(question, &now, now_ms);
                 }
-                Some(Effect::Bring { question, places }) => {
+                Some(Effect::Bring { question, keys }) => {
                     let mut changed = 0;
-                    for place in places {
-                        let theirs = self.0[1][&place];
-                        let mine = self.0[0].entry(place).or_default();
+                    for key in keys {
+                        let theirs = self.0[1][&key];
+                        let mine = self.0[0].entry(key).or_default();
                         changed += usize::from(theirs > *mine);
                         *mine = theirs.max(*mine);
                     }
                     compare.brought(question, changed, now_ms);
                 }
-                Some(Effect::Send { question, places }) => {
+                Some(Effect::Send { question, keys }) => {
                     let mut count = 0;
-                    for (place, theirs) in places {
-                        let mine = self.0[0][&place];
+                    for (key, theirs) in keys {
+                        let mine = self.0[0][&key];
                         if Some(mine) != theirs {
-                            self.0[1].insert(place, mine);
+                            self.0[1].insert(key, mine);
                             count += 1;
                         }
                     }
@@ -189,11 +187,11 @@ proptest! {
         page in 1..9_usize,
     ) {
         let mut all = mine.clone();
-        for (place, what) in &theirs {
-            let there = all.entry(*place).or_default();
+        for (key, what) in &theirs {
+            let there = all.entry(*key).or_default();
             *there = (*there).max(*what);
         }
-        let differing = all.keys().filter(|place| mine.get(*place) != theirs.get(*place)).count();
+        let differing = all.keys().filter(|key| mine.get(*key) != theirs.get(*key)).count();
         let mut two = Two([mine, theirs]);
         prop_assert_eq!(two.compare(page).differing, differing);
         prop_assert_eq!(&two.0[0], &all);

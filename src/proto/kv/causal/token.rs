@@ -25,13 +25,13 @@ pub struct BadContext;
 /// What a client sends that has read nothing and wants to replace nothing: what is there stays beside its value.
 const NOTHING_READ: &str = "none";
 
-/// The text of a context for the key at `place`.
+/// The text of a context for the key at `key`.
 #[must_use]
-pub fn encode(secret: &Redacted<HmacKey>, place: &IndexKey, context: &Context) -> String {
+pub fn encode(secret: &Redacted<HmacKey>, key: &IndexKey, context: &Context) -> String {
     let mut bytes = Vec::with_capacity(32 * (1 + context.parts()));
     bytes.push(VERSION);
     let mut bytes = postcard::to_io(context, bytes).unwrap_or_default();
-    let mac = secret.reveal().mac_16(&[place.as_bytes(), &bytes]);
+    let mac = secret.reveal().mac_16(&[key.as_bytes(), &bytes]);
     bytes.extend_from_slice(&mac);
     codec::base64url(&bytes)
 }
@@ -40,7 +40,7 @@ pub fn encode(secret: &Redacted<HmacKey>, place: &IndexKey, context: &Context) -
 ///
 /// # Errors
 /// [`BadContext`] for anything this cluster did not issue for this key.
-pub fn decode(secret: &Redacted<HmacKey>, place: &IndexKey, text: &str) -> Result<Context, BadContext> {
+pub fn decode(secret: &Redacted<HmacKey>, key: &IndexKey, text: &str) -> Result<Context, BadContext> {
     if text == NOTHING_READ {
         return Ok(Context::new());
     }
@@ -49,7 +49,7 @@ pub fn decode(secret: &Redacted<HmacKey>, place: &IndexKey, text: &str) -> Resul
     }
     let bytes = codec::from_base64url(text).ok_or(BadContext)?;
     let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(BadContext)?;
-    let expected = secret.reveal().mac_16(&[place.as_bytes(), signed]);
+    let expected = secret.reveal().mac_16(&[key.as_bytes(), signed]);
     // Compared without an early exit, so that a forger learns nothing from the time it takes.
     let differs = expected.iter().zip(mac).fold(0, |differs, (a, b)| differs | (a ^ b));
     let (version, body) = signed.split_first().ok_or(BadContext)?;
@@ -73,18 +73,18 @@ mod tests {
 
     #[test]
     fn a_context_is_good_for_its_key_and_its_cluster_only() {
-        let place = IndexKey::new(BucketId(1), &Key::new(b"a".to_vec()).unwrap());
+        let key = IndexKey::new(BucketId(1), &Key::new(b"a".to_vec()).unwrap());
         let other = IndexKey::new(BucketId(1), &Key::new(b"b".to_vec()).unwrap());
         let secret = Redacted::new(HmacKey::new(&[7; 32]));
         let mut context = Context::new();
         context.add_run(Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(9) }, counter: 3 });
-        let text = encode(&secret, &place, &context);
-        assert_eq!(decode(&secret, &place, &text), Ok(context));
-        assert_eq!(decode(&secret, &place, "none"), Ok(Context::new()));
+        let text = encode(&secret, &key, &context);
+        assert_eq!(decode(&secret, &key, &text), Ok(context));
+        assert_eq!(decode(&secret, &key, "none"), Ok(Context::new()));
         assert_eq!(decode(&secret, &other, &text), Err(BadContext));
-        assert_eq!(decode(&Redacted::new(HmacKey::new(&[8; 32])), &place, &text), Err(BadContext));
+        assert_eq!(decode(&Redacted::new(HmacKey::new(&[8; 32])), &key, &text), Err(BadContext));
         for bad in ["", "x", "AAAA", &text[1..], &format!("{text}AA"), &"A".repeat(20_000)] {
-            assert_eq!(decode(&secret, &place, bad), Err(BadContext));
+            assert_eq!(decode(&secret, &key, bad), Err(BadContext));
         }
     }
 }

@@ -261,10 +261,10 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
 #[test]
 fn the_stored_format_is_frozen() {
     // Golden: data on customers' disks. A change here needs a new version and a migration.
-    let place = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
+    let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
     let (object, _) = applied(None, &Update { keyed: true, ..put(Kind::Siblings, "hi", 5) }, mint(1, 1));
-    let bytes = object.encode(&place);
-    assert_eq!(Object::decode(&place, &bytes), Ok(object));
+    let bytes = object.encode(&key);
+    assert_eq!(Object::decode(&key, &bytes), Ok(object));
     assert_eq!(ringfort_base::codec::hex(&bytes), include_str!("golden_v1.hex").trim());
 }
 

@@ -10,7 +10,7 @@ use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    pub place: WireKey,
+    pub key: WireKey,
     pub epoch: u64,
     /// The sender's purge floor when the proposal began.
     pub floor: u64,
@@ -54,7 +54,7 @@ impl Question {
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let proposal = if let Step::Accept(proposal) = &self.step { proposal.bytes_about() } else { 0 };
-        self.place.len() + 96 + proposal
+        self.key.len() + 96 + proposal
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn a_stored_cell_and_the_messages_keep_their_bytes() {
         let dot = Dot { actor: Actor { node: NodeId(1), incarnation: Incarnation(2) }, counter: 3 };
-        let (ballot, place) =
+        let (ballot, key) =
             (Ballot { stamp: Stamp(4), dot }, IndexKey::new(BucketId(5), &Key::new(vec![b'k']).unwrap()));
         let action = Action::Put { content_type: "t".to_owned(), body: Blob(b"v"[..].into()), ttl_ms: None };
         let operation = Operation::Write { action, condition: Condition::Absent, name: Some(OpId(6)) };
@@ -80,12 +80,12 @@ mod tests {
         let mut cell = Cell { promised: ballot, accepted: ballot, ..Cell::of(None) };
         let (outcome, _) = cell.state.apply(&operation, dot, ballot.stamp, keeping);
         cell.state.note(ballot, keeping);
-        let stored = cell.clone().into_object().encode(&place);
+        let stored = cell.clone().into_object().encode(&key);
         assert_eq!(
             codec::hex(&stored),
             "010000030102030400010102030401000101020304000001740176020601020304fdfaa891ffb7dab8e701100100000001020304000f004225c870"
         );
-        assert_eq!(Cell::of(Some(&Object::decode(&place, &stored).unwrap())), cell);
+        assert_eq!(Cell::of(Some(&Object::decode(&key, &stored).unwrap())), cell);
 
         let steps = [
             Step::Look { known: None },
@@ -102,7 +102,7 @@ mod tests {
         ];
         let request = Request { operation, tried: vec![(ballot, outcome.clone())] };
         let decided = Decided { end: End::Done(outcome), accepted_by: vec![NodeId(1)], was_crowded: true };
-        let questions = steps.map(|step| Question { place: WireKey::from(&place), epoch: 1, floor: 2, step });
+        let questions = steps.map(|step| Question { key: WireKey::from(&key), epoch: 1, floor: 2, step });
         assert_eq!(
             codec::hex(&postcard::to_stdvec(&(questions, answers, request, decided)).unwrap()),
             "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"

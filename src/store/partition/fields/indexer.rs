@@ -112,10 +112,8 @@ impl Indexer {
     }
 
     fn write(&mut self, rows: &Rows) -> Result<(), IndexError> {
-        let mut changes: Vec<Change<'_>> = rows
-            .iter()
-            .map(|(place, value)| Change { place, object: value.as_ref().map(<[u8; 1]>::as_slice) })
-            .collect();
+        let mut changes: Vec<Change<'_>> =
+            rows.iter().map(|(key, value)| Change { key, object: value.as_ref().map(<[u8; 1]>::as_slice) }).collect();
         // A search in between must find a changed key under one of its values.
         changes.sort_by_key(|change| change.object.is_none());
         self.is_dirty |= !changes.is_empty();
@@ -129,7 +127,7 @@ impl Indexer {
             .tree
             .read()
             .as_ref()
-            .map_or(Ok(()), |tree| tree.apply(&[Change { place: &LIST, object: Some(&list) }]))
+            .map_or(Ok(()), |tree| tree.apply(&[Change { key: &LIST, object: Some(&list) }]))
     }
 
     /// Changes the rows of objects that `objects` is about to get. Of several changes of a place, the last counts.
@@ -144,17 +142,17 @@ impl Indexer {
         }
         let (mut rows, mut seen) = (Rows::new(), BTreeSet::new());
         for change in changes.iter().rev() {
-            let place = IndexKey::of_record(change.place);
-            let Some(indexes) = self.kept.get(&place.bucket()).filter(|_| seen.insert(change.place)) else { continue };
-            let old = objects.get(change.place).ok().flatten();
-            let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&place, bytes?).ok());
+            let key = IndexKey::of_record(change.key);
+            let Some(indexes) = self.kept.get(&key.bucket()).filter(|_| seen.insert(change.key)) else { continue };
+            let old = objects.get(change.key).ok().flatten();
+            let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
             for (id, index) in indexes {
                 let [old, new] = [&old, &new]
-                    .map(|it| it.as_ref().map(|it| index.positions(place.user_key(), it)).unwrap_or_default());
+                    .map(|it| it.as_ref().map(|it| index.positions(key.user_key(), it)).unwrap_or_default());
                 rows.extend(old.difference(&new).map(|position| (row(*id, position), None)));
                 // In a replay, the main index may have got further than this tree.
                 let added = new.iter().filter(|position| is_replay || !old.contains(*position));
-                rows.extend(added.map(|position| (row(*id, position), Some([place.partition().0]))));
+                rows.extend(added.map(|position| (row(*id, position), Some([key.partition().0]))));
             }
         }
         let written = self.write(&rows);
@@ -245,12 +243,12 @@ impl Indexer {
         };
         let (mut rows, mut count, mut bytes, mut last, mut is_readable) = (Rows::new(), 0, 0, None, true);
         let scanned = objects.scan(&from, &end_of_bucket(partition, index.bucket), &mut |stored, sealed| {
-            let place = IndexKey::of_record(stored);
-            let Ok(object) = Object::decode(&place, sealed) else {
+            let key = IndexKey::of_record(stored);
+            let Ok(object) = Object::decode(&key, sealed) else {
                 is_readable = false;
                 return ControlFlow::Break(());
             };
-            rows.extend(index.positions(place.user_key(), &object).iter().map(|it| (row(id, it), Some([partition.0]))));
+            rows.extend(index.positions(key.user_key(), &object).iter().map(|it| (row(id, it), Some([partition.0]))));
             (count, bytes) = (count + 1, bytes + sealed.len());
             last = (count.max(rows.len()) >= STEP || bytes >= STEP_BYTES).then(|| stored.to_vec());
             if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -282,13 +280,13 @@ impl Indexer {
     fn sweep(&mut self) -> Result<(), IndexError> {
         let (Some(from), mut rows, mut next) = (self.sweep_from.take(), Rows::new(), None) else { return Ok(()) };
         let kept: BTreeSet<u64> = self.shared.built.lock().keys().copied().collect();
-        let mut visit = |place: &[u8], _: &[u8]| {
-            let id = place.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
+        let mut visit = |key: &[u8], _: &[u8]| {
+            let id = key.first_chunk().map_or(0, |id| u64::from_be_bytes(*id));
             if kept.contains(&id) || rows.len() >= STEP {
-                next = if kept.contains(&id) { id.checked_add(1).map(|id| row(id, &[])) } else { Some(place.to_vec()) };
+                next = if kept.contains(&id) { id.checked_add(1).map(|id| row(id, &[])) } else { Some(key.to_vec()) };
                 return ControlFlow::Break(());
             }
-            rows.insert(place.to_vec(), None);
+            rows.insert(key.to_vec(), None);
             ControlFlow::Continue(())
         };
         self.shared.tree.read().as_ref().map_or(Ok(()), |tree| tree.scan(&from, &[u8::MAX; 4096], &mut visit))?;

@@ -32,13 +32,14 @@ impl Bench {
     }
 
     fn write(&mut self, key: &str, value: Option<&str>, is_replay: bool) {
-        let place = IndexKey::new(BUCKET, &Key::new(key.into()).unwrap());
+        let index_key = IndexKey::new(BUCKET, &Key::new(key.into()).unwrap());
         let object = value.map(|value| {
             let body = Blob(format!(r#"{{"a":"{value}","b":"{value}"}}"#).into_bytes().into());
             let content = Content::Value { content_type: String::new(), body };
-            cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: None, content }).encode(&place)
+            cell::plain(Sibling { dot: Ballot::ZERO.dot, stamp: Stamp(1), expires_ms: None, content })
+                .encode(&index_key)
         });
-        let changes = [Change { place: place.as_bytes(), object: object.as_deref() }];
+        let changes = [Change { key: index_key.as_bytes(), object: object.as_deref() }];
         self.indexer.follow(&*self.objects, &changes, is_replay).unwrap();
         self.objects.apply(&changes).unwrap();
     }
@@ -122,7 +123,7 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
     drop(bench);
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
-    objects.apply(&[Change { place: bad.as_bytes(), object: Some(b"no object") }]).unwrap();
+    objects.apply(&[Change { key: bad.as_bytes(), object: Some(b"no object") }]).unwrap();
     let mut bench = Bench::open(dir.path(), &objects);
     assert!(bench.indexer.shared.built(&index_of("a")).is_empty());
     bench.work(&["a"]);
